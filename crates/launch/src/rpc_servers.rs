@@ -37,7 +37,6 @@ pub(crate) async fn start_rpc_servers(
         git_commit: config.rpc.git_commit.clone(),
         serves_ui: config.rpc.serves_ui,
         signers: config.rpc.signers.clone(),
-        test_methods: TEST_METHODS,
         test_method_key: config.rpc.test_method_key,
         admin: config
             .rpc
@@ -59,7 +58,7 @@ pub(crate) async fn start_rpc_servers(
         script_host_count: budget.script_host_count(),
         ..RpcConfig::new(config.rpc.listen)
     };
-    let start = RpcServer::start(rpc_config, services.rpc_context());
+    let start = RpcServer::start(rpc_config, services.rpc_context(), TEST_METHODS);
     let rpc = runtime
         .spawn(start)
         .await

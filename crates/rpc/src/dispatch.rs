@@ -23,7 +23,7 @@ pub use peer_forwarded_calls::ForwardedRpcHandler;
 
 use self::metrics::MetricsLayer;
 use crate::{
-    context::{shared_state::RpcApi, websocket_session::WebSocketMessageContext},
+    context::{RpcApi, websocket_session::WebSocketMessageContext},
     methods::{filters::ReplicatedEthFilters, registry::MethodRegistry},
 };
 use batch_requests::BatchLayer;
@@ -31,7 +31,7 @@ use blockraft_rpc_transport::{
     connections::ClientConnection,
     error_objects::invalid_request_response,
     request_ids::into_response_text,
-    request_parser::{ParsedRequest, parse_request},
+    request_parser::{JsonRpcRequestEntry, ParsedRequest, parse_request},
 };
 use fork_routing::ForkRoutingLayer;
 use jsonrpsee::{
@@ -145,4 +145,22 @@ impl RpcDispatcher {
 fn notification_to_call(notification: Notification<'_>) -> Request<'_> {
     let Notification { jsonrpc, method, params, extensions } = notification;
     Request { jsonrpc, id: Id::Null, method, params, extensions }
+}
+
+/// Runs one entry of a JSON-RPC batch. A notification has a response too, which is not sent.
+async fn run_batch_entry(
+    service: &impl InnerRpcService,
+    entry: JsonRpcRequestEntry<'_>,
+) -> MethodResponse {
+    let request = match entry {
+        Ok(BatchEntry::Call(request)) => request,
+        Ok(BatchEntry::Notification(notification)) => notification_to_call(notification),
+        Err(invalid) => return invalid_request_response(invalid),
+    };
+    service.call(request).await
+}
+
+/// Returns the method name of a batch entry; empty for an invalid one.
+fn entry_method_name<'a>(entry: &'a JsonRpcRequestEntry<'_>) -> &'a str {
+    entry.as_ref().map_or("", BatchEntry::method_name)
 }

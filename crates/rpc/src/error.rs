@@ -6,11 +6,11 @@ pub(crate) use blockraft_rpc_transport::{
     pruned_history::PRUNED_HISTORY_CODE,
 };
 
-use crate::context::proxy_retry::idempotency_key::current_unknown_outcome_advice;
 use alloy_primitives::{B256, Bytes, hex};
-use blockraft_api::{DevelopmentError, ProofError, TxSubmitError, WriteStop};
+use blockraft_api::{DevelopmentError, ProofError, RequestContext, TxSubmitError, WriteStop};
 use blockraft_contract_abi::revert_message;
 use blockraft_primitives::StateReadError;
+use blockraft_rpc_transport::protocol::unknown_outcome_advice;
 use blockraft_storage::StorageError;
 use blockraft_txpool::PoolError;
 use blockraft_upstream::UpstreamError;
@@ -335,6 +335,12 @@ struct NoLeaderErrorData {
     retry_after_ms: u64,
     #[serde(flatten)]
     stop: WriteStop,
+}
+
+/// Returns the advice to the client of the running request if its outcome is unknown; see
+/// [`unknown_outcome_advice`].
+pub(crate) fn current_unknown_outcome_advice() -> String {
+    unknown_outcome_advice(RequestContext::with_current(|request| request.has_enforced_deadline))
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 
 pub use crate::{
     context::{
+        RpcApi,
         address_book::AddressBookPage,
         call_database::CallDatabase,
         dev_account_keys::DevelopmentWallet,
@@ -11,7 +12,6 @@ pub use crate::{
         forked_state_reads::{ForkPrefetchScope, retry_until_fetched},
         json_conversion::{to_consensus_receipt, to_rpc_block},
         rpc_rules::RpcRules,
-        shared_state::RpcApi,
         workers::{CancelToken, RpcWorkers},
     },
     error::{RpcError, RpcResult},

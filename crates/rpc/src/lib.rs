@@ -15,7 +15,6 @@
 //! **Terms**: a *head* is a block that has just become visible; *pending* is the replicated pool on
 //! top of the last block; a *submission* is a raw transaction on its way to the leader.
 
-mod config;
 mod context;
 mod dispatch;
 mod error;
@@ -30,14 +29,18 @@ pub use blockraft_rpc_transport::{
     timeouts::RpcTimeouts,
     tls::{CertificateError, CertificateSource, TlsCertificate},
 };
-pub use config::{
-    ComparedFlags, DevChainRpcOptions, EngineApiServerConfig, MetricsSource,
-    PermissioningApiConfig, RpcConfig, TestMethodProvider, UnixClock,
+pub use context::{
+    admin_api_key::AdminKey,
+    config::{
+        ComparedFlags, DevChainRpcOptions, EngineApiServerConfig, MetricsSource,
+        PermissioningApiConfig, RpcConfig, UnixClock,
+    },
+    dev_method_auth::TestMethodApiKey,
+    jwt::{JwtSecret, JwtSecretError},
 };
-pub use context::{admin_api_key::AdminKey, dev_method_auth::TestMethodApiKey};
 pub use dispatch::ForwardedRpcHandler;
 pub use methods::{
-    DeclaredRpcMethod,
+    DeclaredRpcMethod, TestMethodProvider,
     method_metadata::{
         BlockParamLocation, BlockRangeQuery, ForkRpcRouting, MemberAffinity, OtterscanBlockQuery,
         OtterscanSearchDirection, OtterscanTraceQuery, PoolReadCondition, ResponseSizeLimit,
@@ -46,4 +49,4 @@ pub use methods::{
     param_array_limits::ParamListLimit,
     trace::{JS_TRACER_CPU_SECONDS_ENV_VAR, run_js_tracer_host},
 };
-pub use transport::{JwtSecret, JwtSecretError, RpcServer, RpcServerError, RpcServerHandle};
+pub use transport::{RpcServer, RpcServerError, RpcServerHandle};

@@ -24,8 +24,10 @@ pub(crate) mod txpool;
 pub(crate) mod wallet;
 pub(crate) mod witness;
 
-use crate::{RpcConfig, TestMethodProvider, context::shared_state::RpcApi};
+use crate::{RpcConfig, context::RpcApi};
+use blockraft_rpc_transport::idempotent_requests::MethodClassifier;
 use filters::ReplicatedEthFilters;
+use method_classes::classify_built_in_method;
 use method_metadata::RpcMethodProperties;
 use registry::{MethodRegistry, RpcMethodTable};
 use std::sync::{Arc, LazyLock};
@@ -43,6 +45,26 @@ pub struct DeclaredRpcMethod {
     pub declaration: RpcMethodProperties,
     /// The Rust type of the method's parameters, as the compiler prints it.
     pub params_type: &'static str,
+}
+
+/// The test methods of a development chain, such as `evm_mine`, which another crate implements.
+#[derive(Clone, Copy, Debug)]
+pub struct TestMethodProvider {
+    /// Adds the test methods.
+    pub register: fn(&mut MethodRegistry),
+    /// Replaces the test methods that differ on an anvil-compatible chain.
+    pub register_anvil_overrides: fn(&mut MethodRegistry),
+    /// Returns the class of any method, whether it is a test method or a built-in one.
+    pub classify: MethodClassifier,
+}
+
+impl TestMethodProvider {
+    /// The provider that adds no method.
+    pub const NONE: Self = Self {
+        register: |_| {},
+        register_anvil_overrides: |_| {},
+        classify: classify_built_in_method,
+    };
 }
 
 impl RpcMethodTable {
@@ -76,6 +98,7 @@ pub(crate) fn register(
     api: Arc<RpcApi>,
     filters: &Arc<ReplicatedEthFilters>,
     config: &RpcConfig,
+    test_methods: TestMethodProvider,
 ) -> MethodRegistry {
     let has_test_methods = api.has_test_methods();
     let has_keys = !api.wallet.addresses().is_empty() || has_test_methods;
@@ -95,7 +118,7 @@ pub(crate) fn register(
         block_building::register(&mut module);
     }
     if has_test_methods {
-        (config.test_methods.register)(&mut module);
+        (test_methods.register)(&mut module);
     } else if config.dev_chain.faucet_balance.is_some() || config.dev_chain.artifacts.is_some() {
         tracing::warn!(
             "--faucet and --artifacts have no effect, because this chain has no test methods: remove them"

@@ -3,24 +3,20 @@
 mod allowed_hosts;
 mod engine_auth;
 mod http_middleware;
-mod jwt;
 mod listener;
 mod min_block_headers;
 mod proxied_requests;
 mod tokio_runtime_selection;
 mod websocket;
 
-pub use jwt::{JwtSecret, JwtSecretError};
-
 use crate::{
-    config::RpcConfig,
     context::{
-        admin_api_key::AdminKey, dev_method_auth::TestMethodAuthenticator,
-        proxy_retry::idempotency_key::RequestDeadlines, shared_state::RpcApi,
+        RpcApi, admin_api_key::AdminKey, config::RpcConfig,
+        dev_method_auth::TestMethodAuthenticator, proxy_retry::idempotency_key::RequestDeadlines,
     },
     dispatch::{ForwardedRpcHandler, RpcDispatcher},
     methods::{
-        self,
+        self, TestMethodProvider,
         anvil::{self, RecentBlobCache},
         engine,
         filters::ReplicatedEthFilters,
@@ -44,7 +40,6 @@ use http::{HeaderValue, Method};
 use http_middleware::{
     HEAD_BLOCK_HEADER, HttpAccessMiddleware, RAFT_ROLE_HEADER, RAFT_TERM_HEADER,
 };
-use listener::RpcPort;
 use std::{collections::BTreeSet, fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{net::TcpListener, sync::Notify, time::Instant};
 use tokio_runtime_selection::TokioRuntimeSelector;
@@ -88,20 +83,49 @@ pub enum RpcServerError {
 #[derive(Debug)]
 pub struct RpcServer;
 
+/// One listening RPC port, with its access rules, methods and connections.
+struct RpcPort {
+    filter: HttpAccessMiddleware,
+    engine_auth: Option<EngineJwtAuth>,
+    /// The test key check; `None` if the node has no test key, so that every client may call every
+    /// method.
+    test_key_auth: Option<TestMethodAuthenticator>,
+    admin_key: Option<AdminKey>,
+    /// The blobs for the Beacon API's paths, which only `blockraft anvil` serves.
+    blobs: Option<Arc<RecentBlobCache>>,
+    tls: Option<Arc<ReloadingTlsAcceptor>>,
+    dispatcher: Arc<RpcDispatcher>,
+    classify_method: MethodClassifier,
+    request_bytes_max: usize,
+    timeouts: RpcTimeouts,
+    /// Whether clients that accept gzip get large responses compressed.
+    compresses_responses: bool,
+    /// The CORS rules for browsers.
+    cors: Option<CorsLayer>,
+    connections: Arc<RpcPortConnections>,
+    runtime_selector: TokioRuntimeSelector,
+    /// A task for each connection and each subscription.
+    tasks: TaskTracker,
+    shutdown: ShutdownTokens,
+}
+
 impl RpcServer {
     /// Listens and serves until the returned handle is stopped or dropped. Each connection is a
-    /// task on the caller's runtime, or on [`RpcConfig::runtime`].
+    /// task on the caller's runtime, or on [`RpcConfig::runtime`]. The test methods are served only
+    /// on a development chain.
     pub fn start(
         config: RpcConfig,
         context: RpcContext,
+        test_methods: TestMethodProvider,
     ) -> BoxFuture<'static, Result<RpcServerHandle, RpcServerError>> {
         // Boxed, so that it is compiled here and not in the calling crate.
-        Box::pin(Self::start_unboxed(config, context))
+        Box::pin(Self::start_unboxed(config, context, test_methods))
     }
 
     async fn start_unboxed(
         config: RpcConfig,
         context: RpcContext,
+        test_methods: TestMethodProvider,
     ) -> Result<RpcServerHandle, RpcServerError> {
         let cors = build_cors_layer(&config.cors_origins)?;
         let tls =
@@ -110,9 +134,9 @@ impl RpcServer {
         let api = Arc::new(RpcApi::new(&config, context, rules));
         let filters = Arc::new(ReplicatedEthFilters::new(api.clone()));
         let drain_state = Arc::new(DrainState::default());
-        let mut module = methods::register(api.clone(), &filters, &config);
-        let recorders = anvil::install(&mut module, config.test_methods);
-        let classify_method = config.test_methods.classify;
+        let mut module = methods::register(api.clone(), &filters, &config, test_methods);
+        let recorders = anvil::install(&mut module, test_methods);
+        let classify_method = test_methods.classify;
         if let Some(admin) = &config.admin {
             methods::permissioning::register(&mut module, &admin.allowlists);
         }

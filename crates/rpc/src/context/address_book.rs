@@ -1,9 +1,7 @@
 //! Reads contracts from the chain, to name them and to list those that have a deployment record.
 
-use crate::{
-    context::{shared_state::RpcApi, upstream_creations::UpstreamCreationCache},
-    error::RpcResult,
-};
+use super::RpcApi;
+use crate::{context::upstream_creations::UpstreamCreationCache, error::RpcResult};
 use alloy_consensus::Transaction as _;
 use alloy_eips::BlockId;
 use alloy_primitives::{Address, B256, b256};

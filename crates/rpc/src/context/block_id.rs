@@ -5,8 +5,9 @@
 //! sets the safe and finalized blocks. `pending` is the block that would be built next. It is not
 //! stored, so the functions that read only the store resolve it to the head.
 
+use super::RpcApi;
 use crate::{
-    context::{forked_state_reads::attach_current_trial, shared_state::RpcApi},
+    context::forked_state_reads::attach_current_trial,
     error::{RpcError, RpcErrorKind, RpcResult},
 };
 use alloy_consensus::{Header, Sealed};

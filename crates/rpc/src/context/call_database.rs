@@ -1,7 +1,9 @@
 //! The database that calls and traces read: the state after a block, and optionally the system
 //! calls or the first transactions of the next one.
 
-use super::{shared_state::RpcApi, system_calls::DeferredSystemCalls};
+pub(crate) mod system_calls;
+
+use super::RpcApi;
 use alloy_primitives::{
     Address, B256, U256,
     map::{AddressMap, B256Map, U256Map},
@@ -16,6 +18,7 @@ use revm::{
     state::{AccountInfo, Bytecode, EvmState},
 };
 use std::sync::Arc;
+use system_calls::DeferredSystemCalls;
 
 /// The read-only revm database of calls and traces.
 #[derive(Clone, Debug)]

@@ -3,7 +3,7 @@
 //!
 //! Each member keeps those that it has served in memory, and a listing collects them from all.
 
-use super::{forked_state_reads::has_guessed_base_value, shared_state::RpcApi};
+use super::{RpcApi, forked_state_reads::has_guessed_base_value};
 use crate::error::{RpcError, RpcErrorKind};
 use alloy_primitives::{Address, Bytes, U256};
 use alloy_rpc_types_eth::TransactionRequest;

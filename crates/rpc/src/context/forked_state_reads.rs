@@ -2,10 +2,8 @@
 //! instead of waiting for the upstream, and runs again once they are fetched. Fetching therefore
 //! occupies no worker, and does not count against the call's timeout.
 
-use crate::{
-    context::shared_state::RpcApi,
-    error::{RpcError, RpcResult},
-};
+use super::RpcApi;
+use crate::error::{RpcError, RpcResult};
 use blockraft_storage::StateView;
 use blockraft_upstream::{ForkBackend, SpeculativeForkStateReader};
 use std::{cell::RefCell, future::ready, sync::Arc};

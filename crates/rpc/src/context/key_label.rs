@@ -4,7 +4,7 @@
 //! Each process draws a random label. Members compare their keys over their own connections, and
 //! those with equal keys adopt the oldest of their labels. Equal labels therefore prove equal keys.
 
-use crate::config::RpcConfig;
+use super::config::RpcConfig;
 use alloy_primitives::{B128, B256, keccak256};
 use blockraft_api::RpcContext;
 use futures::future::join_all;

@@ -1,6 +1,6 @@
 //! Describes this member to a forwarder.
 
-use super::{key_label::KeyLabelExchange, shared_state::RpcApi};
+use super::{RpcApi, key_label::KeyLabelExchange};
 use blockraft_rpc_transport::protocol::{
     HistoryRetention, MemberExposure, MemberProfile, SettingHashes,
 };

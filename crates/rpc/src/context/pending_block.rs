@@ -6,10 +6,9 @@
 
 mod incremental_update;
 
+use super::RpcApi;
 use crate::{
-    context::{
-        forked_state_reads::attach_current_trial, shared_state::RpcApi, workers::CancelToken,
-    },
+    context::{forked_state_reads::attach_current_trial, workers::CancelToken},
     error::{RpcError, RpcResult},
 };
 use alloy_consensus::{Header, Sealed};

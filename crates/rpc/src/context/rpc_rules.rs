@@ -3,7 +3,7 @@
 //! They are chosen once, when the server starts. A method that differs as a whole is replaced
 //! instead, see `methods/anvil/`.
 
-use super::{shared_state::RpcApi, workers::CancelToken};
+use super::{RpcApi, workers::CancelToken};
 use crate::error::RpcResult;
 use alloy_rpc_types_eth::TransactionRequest;
 use blockraft_primitives::limits::{RPC_GAS_CAP, RPC_REQUEST_BYTES_MAX, RPC_RESPONSE_BYTES_MAX};

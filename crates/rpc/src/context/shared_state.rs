@@ -1,96 +1,34 @@
-//! The state that all RPC methods share.
+//! Creates and reads the state that all RPC methods share.
 
+use super::{RpcApi, config::RpcConfig};
 use crate::{
-    config::{ComparedFlags, DevChainRpcOptions, RpcConfig},
     context::{
         caches::RpcCaches,
         dev_account_keys::DevelopmentWallet,
-        failed_estimates::FailedEstimateLog,
         head_event::HeadEvent,
         key_label::KeyLabelExchange,
-        pending_block::PendingBlock,
         rpc_rules::RpcRules,
         subscription_events::{SubscriptionEventRelay, WatchChannelNotifier},
-        upstream_creations::UpstreamCreationCache,
         workers::RpcWorkers,
     },
     error::{RpcError, RpcResult},
 };
-use alloy_primitives::{Address, B256};
+use alloy_primitives::Address;
 use blockraft_api::{
-    ClusterStatus, DevConsoleLine, DevConsoleLineKind, DevelopmentBackend, HeadChangeNotification,
-    RpcContext,
+    ClusterStatus, DevConsoleLine, DevConsoleLineKind, DevelopmentBackend, RpcContext,
 };
 use blockraft_primitives::{
-    ChainSpec, ClusterOptions, FinalityHashes, Transaction, limits::TX_SUBMISSION_QUEUE_LEN_MAX,
+    ChainSpec, ClusterOptions, FinalityHashes, limits::TX_SUBMISSION_QUEUE_LEN_MAX,
 };
 use parking_lot::Mutex;
-use serde_json::{Value, value::RawValue};
-use std::{collections::BTreeMap, fmt, ops::Deref, path::PathBuf, sync::Arc, time::Duration};
-use tokio::{
-    runtime::Handle,
-    sync::{Semaphore, mpsc, watch},
-    time::Instant,
-};
+use std::{fmt, ops::Deref, sync::Arc};
+use tokio::{runtime::Handle, sync::Semaphore, time::Instant};
 
 /// The maximum number of head changes queued for one subscriber. After an overflow, it continues
 /// from the head history.
 const HEAD_QUEUE_LEN_MAX: usize = 1024;
 /// The maximum number of batches of admitted transactions queued for one subscriber.
 const PENDING_TX_QUEUE_LEN_MAX: usize = 16 * 1024;
-
-/// The hash and the JSON of a block.
-type BlockJson = (B256, Box<RawValue>);
-
-/// The first argument of every RPC method: the node's [`RpcContext`], and the server's own threads,
-/// keys and caches.
-pub struct RpcApi {
-    node: RpcContext,
-    /// The switches that select how methods respond.
-    pub rules: RpcRules,
-    /// One permit for each transaction that waits for the leader to admit it to the pool or refuse
-    /// it.
-    pub(crate) submission_permits: Semaphore,
-    /// The safe and finalized blocks; `None` unless a consensus client drives the chain.
-    finality: Option<watch::Receiver<FinalityHashes>>,
-    /// The threads for blocking work.
-    pub workers: RpcWorkers,
-    /// The keys with which the node signs for its clients.
-    pub wallet: DevelopmentWallet,
-    /// Namespaces that are served; all when empty.
-    pub(crate) namespaces: Vec<String>,
-    pub(crate) compared_flags: ComparedFlags,
-    /// Compares this member's keys with those of the others; `None` if it has no key.
-    pub(crate) key_exchange: Option<KeyLabelExchange>,
-    /// The result of `web3_clientVersion`.
-    pub client_version: String,
-    /// The program that runs JavaScript tracers.
-    pub(crate) script_host: Option<PathBuf>,
-    /// The time limit of a `debug_trace*` request. The default depends on the kind of chain.
-    pub(crate) trace_timeout: Option<Duration>,
-    /// Sends lines about blocks and transactions to the terminal of a development node.
-    pub(crate) activity_sender: Option<mpsc::Sender<DevConsoleLine>>,
-    /// The options that apply only to a development chain.
-    pub dev_chain: DevChainRpcOptions,
-    /// Cache of the suggested tip, by the hash of the head.
-    pub(crate) suggested_tip_cache: Mutex<Option<(B256, u128)>>,
-    /// Cache of the upstream's fee suggestions by method, each with the hash of the head.
-    pub(crate) upstream_fee_cache: Mutex<BTreeMap<String, (B256, Value)>>,
-    /// Cache of the last block that was returned with transaction hashes, and of the last head
-    /// block with whole transactions. Wallets poll for the same one.
-    pub(crate) block_json_cache: [Mutex<Option<BlockJson>>; 2],
-    /// Cache of the last pending block that was built.
-    pub(crate) pending_cache: Mutex<Option<PendingBlock>>,
-    pub(crate) caches: RpcCaches,
-    pub(super) upstream_creations: Mutex<Arc<UpstreamCreationCache>>,
-    pub(crate) failed_estimates: Mutex<FailedEstimateLog>,
-    /// The source of subscriptions to blocks and logs.
-    pub(crate) head_relay: SubscriptionEventRelay<HeadChangeNotification, Arc<HeadEvent>>,
-    /// The source of subscriptions to pending transactions.
-    pub(crate) pending_tx_relay: SubscriptionEventRelay<Arc<[Transaction]>, Arc<[Transaction]>>,
-    /// The source of subscriptions to the sync status.
-    pub(crate) status_relay: WatchChannelNotifier<ClusterStatus>,
-}
 
 impl fmt::Debug for RpcApi {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,6 +1,7 @@
 //! Finds transactions and changes of state in the chain.
 
-use crate::{context::shared_state::RpcApi, error::RpcResult};
+use super::RpcApi;
+use crate::error::RpcResult;
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_primitives::{Address, B256};
 use blockraft_primitives::{StateReadError, StateReader};

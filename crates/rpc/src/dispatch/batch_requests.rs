@@ -1,18 +1,17 @@
 //! Middleware that runs a batch in its order, within its limits of time and size.
 
 use super::{
-    InnerRpcService, batch_submissions::BatchSubmissions, method_routes::MethodRoutes,
-    notification_to_call,
+    InnerRpcService, batch_submissions::BatchSubmissions, entry_method_name,
+    method_routes::MethodRoutes, run_batch_entry,
 };
 use crate::{
-    context::{shared_state::RpcApi, workers::read_timeout_error},
+    context::{RpcApi, workers::read_timeout_error},
     error::{RESPONSE_TOO_LARGE_CODE, RpcError, RpcResult},
     methods::method_metadata::{RpcMethodCredential, RpcMethodSideEffect},
 };
 use blockraft_primitives::limits::RPC_BUFFERED_BYTES_MAX;
 use blockraft_rpc_transport::{
     connections::{ClientConnection, MemoryReservation},
-    error_objects::invalid_request_response,
     request_ids::into_response_text,
     request_parser::JsonRpcRequestEntry,
 };
@@ -246,24 +245,6 @@ async fn run_group(
         responses.push(response)?;
     }
     Ok(())
-}
-
-/// Runs one entry of a JSON-RPC batch. A notification has a response too, which is not sent.
-pub(super) async fn run_batch_entry(
-    service: &impl InnerRpcService,
-    entry: JsonRpcRequestEntry<'_>,
-) -> MethodResponse {
-    let request = match entry {
-        Ok(BatchEntry::Call(request)) => request,
-        Ok(BatchEntry::Notification(notification)) => notification_to_call(notification),
-        Err(invalid) => return invalid_request_response(invalid),
-    };
-    service.call(request).await
-}
-
-/// Returns the method name of a batch entry; empty for an invalid one.
-pub(super) fn entry_method_name<'a>(entry: &'a JsonRpcRequestEntry<'_>) -> &'a str {
-    entry.as_ref().map_or("", BatchEntry::method_name)
 }
 
 /// Builds the JSON text of a batch's response, within the size limit and the memory budget.

@@ -1,13 +1,10 @@
 //! The submissions of a JSON-RPC batch that have started, and whose responses are not written yet.
 
-use super::{
-    InnerRpcService,
-    batch_requests::{entry_method_name, run_batch_entry},
-};
+use super::{InnerRpcService, entry_method_name, run_batch_entry};
 use crate::{
     context::{
+        RpcApi,
         receipt_waits::{ReceiptWait, ReceiptWaitListener},
-        shared_state::RpcApi,
     },
     methods::eth::{
         fork_prefetch::decode_with_sender, send_transaction::SEND_RAW_TRANSACTION_METHOD,

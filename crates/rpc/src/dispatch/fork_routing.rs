@@ -10,7 +10,7 @@ mod otterscan;
 
 use super::{InnerRpcService, method_routes::MethodRoutes, notification_to_call};
 use crate::{
-    context::shared_state::RpcApi,
+    context::RpcApi,
     error::{RpcError, RpcResult},
     methods::{
         filters::ReplicatedEthFilters,

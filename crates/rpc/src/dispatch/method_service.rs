@@ -2,13 +2,11 @@
 //! constructor.
 
 use super::{
-    InnerRpcService,
-    batch_requests::{entry_method_name, run_batch_entry},
-    method_routes::MethodRoutes,
-    notification_to_call, upstream_fallback,
+    InnerRpcService, entry_method_name, method_routes::MethodRoutes, notification_to_call,
+    run_batch_entry, upstream_fallback,
 };
 use crate::{
-    context::shared_state::RpcApi,
+    context::RpcApi,
     error::{RpcError, RpcResult},
     methods::{
         eth::send_transaction::SEND_RAW_TRANSACTION_METHOD,

@@ -6,7 +6,7 @@
 
 use super::method_routes::MethodRoutes;
 use crate::{
-    context::shared_state::RpcApi,
+    context::RpcApi,
     methods::{method_metadata::PoolReadCondition, params},
 };
 use alloy_primitives::B256;

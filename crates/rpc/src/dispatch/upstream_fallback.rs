@@ -2,7 +2,7 @@
 //! and the fee suggestions.
 
 use crate::{
-    context::shared_state::RpcApi,
+    context::RpcApi,
     methods::{method_metadata::UpstreamRpcRouting, registry::ResponseEncoder},
 };
 use alloy_primitives::U64;

@@ -2,7 +2,7 @@
 //! chain's configuration.
 
 use crate::{
-    context::shared_state::RpcApi,
+    context::RpcApi,
     methods::{
         method_metadata::{LOCAL_READ, MEMBER_INFO},
         registry::{MethodRegistry, RpcMethodThreadPolicy},

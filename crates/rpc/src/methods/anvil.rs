@@ -19,7 +19,7 @@ pub(crate) use dialect_selection::rpc_rules_for_chain;
 
 use crate::{
     TestMethodProvider,
-    context::shared_state::RpcApi,
+    context::RpcApi,
     error::RpcResult,
     methods::{
         eth::logs::{LogFilter, is_log_search_within},

@@ -2,7 +2,7 @@
 //! block is not added to the chain.
 
 use crate::{
-    context::{shared_state::RpcApi, workers::CancelToken},
+    context::{RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         engine::encode_payload_in_newest_version,

@@ -5,7 +5,7 @@ use super::{
     params::{self, FromParams},
     registry::MethodRegistry,
 };
-use crate::{context::shared_state::RpcApi, error::RpcResult};
+use crate::{context::RpcApi, error::RpcResult};
 use alloy_primitives::B256;
 use blockraft_api::{
     BlockraftApiServer, ClusterReport, ExecutionEvidence, NodeStatus, Quantity, TxStatus,

@@ -6,7 +6,7 @@ mod call_decoder;
 pub(super) use call_decoder::CONSOLE_LOG_ADDRESS;
 pub use call_decoder::ConsoleLogInspector;
 
-use crate::context::shared_state::RpcApi;
+use crate::context::RpcApi;
 use alloy_primitives::{Selector, TxKind};
 use blockraft_contract_abi::{ContractNameQuery, ContractNames, well_known_function_signature};
 use revm::context::TxEnv;

@@ -11,7 +11,7 @@ mod progress;
 pub(crate) use failover::ReplicatedEthFilters;
 
 use crate::{
-    context::{json_conversion, shared_state::RpcApi, workers::CancelToken},
+    context::{RpcApi, json_conversion, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         eth::logs::LogFilter,

@@ -3,8 +3,7 @@
 
 use crate::{
     context::{
-        json_conversion,
-        shared_state::RpcApi,
+        RpcApi, json_conversion,
         workers::{CancelToken, evm_timeout_error},
     },
     error::{RpcError, RpcResult},

@@ -5,7 +5,7 @@
 
 use super::param_array_limits::JsonDecodeMemoryCosts;
 use crate::{
-    context::shared_state::RpcApi,
+    context::RpcApi,
     error::{RpcError, RpcResult},
 };
 use alloy_consensus::{

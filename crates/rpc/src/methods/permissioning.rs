@@ -7,7 +7,7 @@ use super::{
     registry::MethodRegistry,
 };
 use crate::{
-    context::shared_state::RpcApi,
+    context::RpcApi,
     error::{RpcError, RpcResult, UNAVAILABLE_CODE},
 };
 use alloy_primitives::Address;

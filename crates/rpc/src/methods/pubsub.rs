@@ -6,9 +6,9 @@ mod receipts;
 
 use crate::{
     context::{
+        RpcApi,
         head_event::{HeadEvent, LogFilterValues},
         json_conversion,
-        shared_state::RpcApi,
         subscription_events::next_event,
         websocket_session::{SubscriptionEndReason, SubscriptionSender, WebSocketMessageContext},
     },

@@ -10,9 +10,9 @@ use super::{
 };
 use crate::{
     context::{
+        RpcApi,
         cancel_on_disconnect::cancel_if_abandoned,
         forked_state_reads::{self, ForkPrefetchScope},
-        shared_state::RpcApi,
         workers::{CancelToken, ReadCostClass},
     },
     error::{RpcError, RpcResult},

@@ -26,7 +26,7 @@ pub(crate) use contract_creations::call_traces_with_created_addresses;
 pub(crate) use parity::{block_call_traces, block_reward_amounts, transaction_call_traces};
 
 use crate::{
-    context::{shared_state::RpcApi, workers::CancelToken},
+    context::{RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         eth::{

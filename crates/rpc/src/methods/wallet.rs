@@ -2,12 +2,8 @@
 //! to the node, as Hardhat does.
 
 use crate::{
-    context::{
-        proxy_retry::{idempotency_key::current_unknown_outcome_advice, is_retried_request},
-        shared_state::RpcApi,
-        workers::CancelToken,
-    },
-    error::{RpcError, RpcErrorKind, RpcResult, UNAVAILABLE_CODE},
+    context::{RpcApi, proxy_retry::is_retried_request, workers::CancelToken},
+    error::{RpcError, RpcErrorKind, RpcResult, UNAVAILABLE_CODE, current_unknown_outcome_advice},
     methods::{
         eth::{
             call::EVM_CALL_OR_TRANSFER,

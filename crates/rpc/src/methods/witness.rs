@@ -2,7 +2,7 @@
 //! computes its state root.
 
 use crate::{
-    context::{block_id::refuse_pending_block, shared_state::RpcApi, workers::CancelToken},
+    context::{RpcApi, block_id::refuse_pending_block, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         method_metadata::proof_read_at_param,

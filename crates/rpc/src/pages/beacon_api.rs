@@ -1,7 +1,7 @@
 //! The paths of the Beacon API that anvil serves, from which rollups fetch blobs. A block's number
 //! stands for its slot.
 
-use crate::{context::shared_state::RpcApi, methods::anvil::RecentBlobCache};
+use crate::{context::RpcApi, methods::anvil::RecentBlobCache};
 use alloy_consensus::Transaction as _;
 use alloy_eips::BlockId;
 use alloy_primitives::{B256, Bytes};

@@ -2,7 +2,7 @@
 //! `eth_syncing` and `blockraft_status` all derive from one
 //! [`ClusterStatus`](blockraft_api::ClusterStatus).
 
-use crate::context::shared_state::RpcApi;
+use crate::context::RpcApi;
 use blockraft_api::{NodeRole, WriteStop};
 use blockraft_rpc_transport::connection_draining::{DrainState, STOPPING_REASON};
 use serde::Serialize;

@@ -2,7 +2,7 @@
 //!
 //! The page has no privileges: it calls the same RPC methods as any client.
 
-use crate::context::shared_state::RpcApi;
+use crate::context::RpcApi;
 use alloy_primitives::{hex, keccak256};
 use blockraft_primitives::limits::WEB_UI_CLIENT_COUNT_MAX;
 use blockraft_rpc_transport::http_response::{

@@ -1,8 +1,7 @@
 //! Authentication of the Engine API: every HTTP request, and the upgrade to a WebSocket, carries a
 //! token.
 
-use super::jwt::JwtSecret;
-use crate::config::UnixClock;
+use crate::context::{config::UnixClock, jwt::JwtSecret};
 use blockraft_rpc_transport::http_response::{HttpResponse, new_http_response};
 use http::{
     HeaderValue, StatusCode,

@@ -3,11 +3,11 @@
 
 use super::allowed_hosts::{is_allowed_host, is_allowed_origin, is_same_host};
 use crate::{
-    config::MetricsSource,
     context::{
+        RpcApi,
+        config::MetricsSource,
         member_profile::member_profile,
         proxy_retry::idempotency_key::{RequestDeadlines, are_deadlines_enforced},
-        shared_state::RpcApi,
     },
     pages::{readiness, web_ui::WebUi},
 };

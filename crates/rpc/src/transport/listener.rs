@@ -1,28 +1,17 @@
 //! Serves one RPC port: accepts connections and responds to their HTTP requests.
 
 use super::{
-    engine_auth::EngineJwtAuth,
-    http_middleware::HttpAccessMiddleware,
-    min_block_headers::ReadFreshnessRequirement,
-    tokio_runtime_selection::{SocketWithRuntime, TokioRuntimeSelector},
-    websocket,
+    RpcPort, min_block_headers::ReadFreshnessRequirement,
+    tokio_runtime_selection::SocketWithRuntime, websocket,
 };
 use crate::{
-    context::{
-        admin_api_key::AdminKey, dev_method_auth::TestMethodAuthenticator,
-        websocket_session::WebSocketMessageContext, workers::ReadCostClass,
-    },
-    dispatch::RpcDispatcher,
+    context::{websocket_session::WebSocketMessageContext, workers::ReadCostClass},
     methods::anvil::RecentBlobCache,
     pages::beacon_api::{self, BeaconApiError},
 };
 use blockraft_api::RequestContext;
 use blockraft_rpc_transport::{
-    connection_draining::ShutdownTokens,
-    connections::{
-        ACCEPT_ERROR_BACKOFF, ClientConnection, ConnectionPermit, LARGE_BUFFER_BYTES,
-        RpcPortConnections,
-    },
+    connections::{ACCEPT_ERROR_BACKOFF, ClientConnection, ConnectionPermit, LARGE_BUFFER_BYTES},
     error_objects::{PARSE_ERROR_CODE, error_object},
     error_responses::{
         CONNECTION_LIMIT_RESPONSE, body_error_response, http_error_response,
@@ -33,14 +22,12 @@ use blockraft_rpc_transport::{
         HttpResponse, HttpResponseBody, JSON_CONTENT_TYPE, accepts_gzip, gzip, new_http_response,
         with_connection_close,
     },
-    idempotent_requests::MethodClassifier,
     protocol::{
         BEHIND_HEADER, CURSORS_HEADER, MIN_POSITION_HEADER, MinPosition, RETRY_HEADER,
         ReturnedCursors, STAMP_HEADER, from_json_header, to_json_header,
     },
     request_body::{HttpRequest, RequestBuffer},
-    timeouts::RpcTimeouts,
-    tls::{ReloadingTlsAcceptor, accept_optional_tls},
+    tls::accept_optional_tls,
 };
 use bytes::Bytes;
 use flate2::Compression;
@@ -57,7 +44,6 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 use tokio::net::{TcpListener, TcpStream};
-use tokio_util::task::TaskTracker;
 use tower::{Layer, ServiceExt};
 use tower_http::cors::CorsLayer;
 
@@ -69,32 +55,6 @@ const GZIP_BYTES_MIN: usize = 8 * 1024;
 const GZIP_BULK_BYTES_MIN: usize = 512 * 1024;
 /// The maximum number of headers of a request: a client's, and those that the cluster address adds.
 const REQUEST_HEADER_COUNT_MAX: usize = CLIENT_HEADER_COUNT_MAX + 8;
-
-/// One listening RPC port, with its access rules, methods and connections.
-pub(crate) struct RpcPort {
-    pub(super) filter: HttpAccessMiddleware,
-    pub(super) engine_auth: Option<EngineJwtAuth>,
-    /// The test key check; `None` if the node has no test key, so that every client may call every
-    /// method.
-    pub(super) test_key_auth: Option<TestMethodAuthenticator>,
-    pub(super) admin_key: Option<AdminKey>,
-    /// The blobs for the Beacon API's paths, which only `blockraft anvil` serves.
-    pub(super) blobs: Option<Arc<RecentBlobCache>>,
-    pub(super) tls: Option<Arc<ReloadingTlsAcceptor>>,
-    pub(super) dispatcher: Arc<RpcDispatcher>,
-    pub(super) classify_method: MethodClassifier,
-    pub(super) request_bytes_max: usize,
-    pub(super) timeouts: RpcTimeouts,
-    /// Whether clients that accept gzip get large responses compressed.
-    pub(super) compresses_responses: bool,
-    /// The CORS rules for browsers.
-    pub(super) cors: Option<CorsLayer>,
-    pub(super) connections: Arc<RpcPortConnections>,
-    pub(super) runtime_selector: TokioRuntimeSelector,
-    /// A task for each connection and each subscription.
-    pub(super) tasks: TaskTracker,
-    pub(super) shutdown: ShutdownTokens,
-}
 
 impl RpcPort {
     /// Accepts connections in an endless loop.

@@ -1,7 +1,7 @@
 //! Request headers with which a client demands a minimum freshness of the state.
 
 use crate::{
-    context::shared_state::RpcApi,
+    context::RpcApi,
     error::{RpcError, RpcResult, UNAVAILABLE_CODE},
 };
 use blockraft_primitives::limits::RPC_BLOCK_CATCH_UP_TIMEOUT_MS;

@@ -1,7 +1,7 @@
 //! How a member serves the forwarder behind the cluster address: stamped requests, and
 //! [resumable](blockraft_rpc_transport::protocol) WebSockets.
 
-use super::listener::RpcPort;
+use super::RpcPort;
 use crate::{
     context::websocket_session::{WebSocketMessageContext, WebSocketSession},
     methods::pubsub,

@@ -1,7 +1,7 @@
 //! Serves one WebSocket from its handshake to its close. Calls run concurrently, as long as the
 //! client keeps reading their responses.
 
-use super::{listener::RpcPort, proxied_requests};
+use super::{RpcPort, proxied_requests};
 use crate::context::websocket_session::{WebSocketMessageContext, WebSocketSession};
 use blockraft_api::RequestContext;
 use blockraft_primitives::limits::RPC_WEBSOCKET_MESSAGE_COUNT_MAX;

@@ -24,7 +24,7 @@ use blockraft_primitives::{
     Account, AccountProof, AppliedLogPosition, ClusterGenesis, ClusterOptions, RaftLogPosition,
     SealedBlock, SlotProof, StateDiff, StateReader, Transaction, TxAdmissionBatch,
 };
-use blockraft_rpc::{RpcConfig, RpcServer, RpcServerError, RpcServerHandle};
+use blockraft_rpc::{RpcConfig, RpcServer, RpcServerError, RpcServerHandle, TestMethodProvider};
 use blockraft_storage::{
     NodeIdentity, StateMachineUpdate, StorageError, Store, StoreOptions, init_datadir,
 };
@@ -161,7 +161,7 @@ async fn serve_store(
     let mut config = RpcConfig::new("127.0.0.1:0".parse().expect("an address"));
     config.client_version = "blockraft/test".to_owned();
     configure(&mut config);
-    let server = RpcServer::start(config, context).await.expect("start");
+    let server = RpcServer::start(config, context, TestMethodProvider::NONE).await.expect("start");
     TestNode {
         client: RawHttpClient::new(server.local_addr()),
         store,
@@ -341,7 +341,7 @@ pub(crate) async fn second_server_error(node: &TestNode, config: RpcConfig) -> R
         }),
         dev_chain_backend: None,
     };
-    RpcServer::start(config, context).await.expect_err("does not start")
+    RpcServer::start(config, context, TestMethodProvider::NONE).await.expect_err("does not start")
 }
 
 fn stub_cluster_status() -> ClusterStatus {

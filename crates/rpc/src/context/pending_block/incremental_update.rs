@@ -6,7 +6,7 @@
 //! system calls changes nothing. Otherwise the block is rebuilt.
 
 use super::PendingBlock;
-use crate::context::shared_state::RpcApi;
+use crate::context::RpcApi;
 use alloy_consensus::{Header, Transaction as _};
 use alloy_eips::eip2718::Encodable2718;
 use alloy_evm::block::calc::base_block_reward;

@@ -2,7 +2,7 @@
 
 use blockraft_api::{RequestContext, RequestDeadline};
 use blockraft_primitives::ClusterVersion;
-use blockraft_rpc_transport::protocol::{DeadlineExtension, RequestStamp, unknown_outcome_advice};
+use blockraft_rpc_transport::protocol::{DeadlineExtension, RequestStamp};
 use blockraft_storage::Store;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
@@ -76,10 +76,4 @@ impl Drop for DeadlineRegistration<'_> {
 /// requests.
 pub(crate) fn are_deadlines_enforced(store: &Store) -> bool {
     store.settings().cluster_version() >= ClusterVersion::V5
-}
-
-/// Returns the advice to the client of the running request if its outcome is unknown; see
-/// [`unknown_outcome_advice`].
-pub(crate) fn current_unknown_outcome_advice() -> String {
-    unknown_outcome_advice(RequestContext::with_current(|request| request.has_enforced_deadline))
 }

@@ -2,7 +2,7 @@
 //! transactions pass through the pool.
 
 use crate::{
-    context::shared_state::RpcApi,
+    context::RpcApi,
     error::RpcResult,
     methods::{
         method_metadata::LOCAL_READ,

@@ -2,7 +2,7 @@
 //! beneficiary.
 
 use crate::{
-    context::{shared_state::RpcApi, workers::CancelToken},
+    context::{RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         eth::call_simulation::CallSimulation,

@@ -1,7 +1,7 @@
 //! The `debug_` and `trace_` methods that anvil has and geth lacks.
 
 use crate::{
-    context::{shared_state::RpcApi, workers::CancelToken},
+    context::{RpcApi, workers::CancelToken},
     error::{RESOURCE_NOT_FOUND_CODE, RpcError, RpcResult},
     methods::{
         eth::{

@@ -1,7 +1,7 @@
 //! anvil's codes and texts for each kind of error. Test suites compare them.
 
 use crate::{
-    context::shared_state::RpcApi,
+    context::RpcApi,
     error::{
         EXECUTION_REVERTED_CODE, INVALID_PARAMS_CODE, RESOURCE_NOT_FOUND_CODE, RpcError,
         RpcErrorKind, SERVER_ERROR_CODE,

@@ -3,7 +3,7 @@
 
 use super::errors::TX_REJECTED_CODE;
 use crate::{
-    context::{shared_state::RpcApi, workers::CancelToken},
+    context::{RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::eth::{
         self,

@@ -1,9 +1,7 @@
 //! Rewrites the responses of the ordinary methods into anvil's.
 
 use super::errors;
-use crate::{
-    context::shared_state::RpcApi, error::RpcErrorKind, methods::registry::ResponseEncoder,
-};
+use crate::{context::RpcApi, error::RpcErrorKind, methods::registry::ResponseEncoder};
 use alloy_primitives::{B256, U64, U128, map::IndexMap};
 use futures::FutureExt;
 use jsonrpsee::{MethodCallback, MethodResponse, types::Id};

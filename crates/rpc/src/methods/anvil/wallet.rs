@@ -2,7 +2,7 @@
 
 use super::{DEFAULT_TIP_WEI, anvil_gas_price, gas_estimation::estimate_gas};
 use crate::{
-    context::{json_conversion, shared_state::RpcApi, workers::CancelToken},
+    context::{RpcApi, json_conversion, workers::CancelToken},
     error::{RESOURCE_NOT_FOUND_CODE, RpcError, RpcErrorKind, RpcResult},
     methods::{
         eth::{

@@ -1,7 +1,7 @@
 //! Blobs of the pool, for consensus clients that have only seen their hashes.
 
 use super::hardfork::EngineHardfork;
-use crate::{context::shared_state::RpcApi, error::RpcResult};
+use crate::{context::RpcApi, error::RpcResult};
 use alloy_consensus::TxEnvelope;
 use alloy_eips::{
     eip4844::{BlobAndProofV1, BlobAndProofV2, BlobCellsAndProofsV1},

@@ -9,8 +9,7 @@ use super::{
     version_rules::{check_get_payload, check_new_payload, check_payload_attributes},
 };
 use crate::{
-    config::EngineApiServerConfig,
-    context::shared_state::RpcApi,
+    context::{RpcApi, config::EngineApiServerConfig},
     error::{RpcError, RpcResult},
     methods::{
         method_metadata::{ENGINE_COMMAND, ENGINE_READ},

@@ -1,6 +1,6 @@
 //! Payload bodies, for consensus clients that store only payload headers.
 
-use crate::{context::shared_state::RpcApi, error::RpcResult};
+use crate::{context::RpcApi, error::RpcResult};
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::B256;
 use alloy_rpc_types_engine::{ExecutionPayloadBodyV1, ExecutionPayloadBodyV2};

@@ -6,7 +6,7 @@ use super::{
     payload::{InvalidPayloadError, PayloadParam, decode_access_list},
 };
 use crate::{
-    context::shared_state::RpcApi,
+    context::RpcApi,
     error::{RpcError, RpcResult},
     methods::{
         method_metadata::ENGINE_COMMAND,

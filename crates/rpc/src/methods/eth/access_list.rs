@@ -1,7 +1,7 @@
 //! `eth_createAccessList`: generates the access list of a call (EIP-2930).
 
 use crate::{
-    context::{shared_state::RpcApi, workers::CancelToken},
+    context::{RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         eth::{

@@ -1,7 +1,7 @@
 //! Block access lists: the reads and writes of each step of a block (EIP-7928).
 
 use crate::{
-    context::shared_state::RpcApi,
+    context::RpcApi,
     error::{PRUNED_HISTORY_CODE, RESOURCE_NOT_FOUND_CODE, RpcError, RpcResult},
     methods::{
         method_metadata::block_read_at_param,

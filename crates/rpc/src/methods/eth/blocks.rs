@@ -1,7 +1,7 @@
 //! Methods for blocks and headers. An unknown block yields `null`, never an error.
 
 use crate::{
-    context::{json_conversion, shared_state::RpcApi},
+    context::{RpcApi, json_conversion},
     error::{RpcError, RpcResult},
     methods::{
         method_metadata::{ResponseSizeLimit, RpcMethodProperties, block_read_at_param},

@@ -1,7 +1,7 @@
 //! `eth_call`: executes a call on the state of a block, without creating a transaction.
 
 use crate::{
-    context::{forked_state_reads, shared_state::RpcApi, workers::CancelToken},
+    context::{RpcApi, forked_state_reads, workers::CancelToken},
     error::{RpcError, RpcErrorKind, RpcResult},
     methods::{
         console_log::{CONSOLE_LOG_ADDRESS, ConsoleLogInspector, format_reverted_call},

@@ -6,9 +6,9 @@ pub(crate) use forecast::BlockAdvance;
 
 use crate::{
     context::{
+        RpcApi,
         call_database::CallDatabase,
         rpc_rules::EthCallRules,
-        shared_state::RpcApi,
         workers::{CancelToken, evm_timeout_error},
     },
     error::{RpcError, RpcErrorKind, RpcResult},

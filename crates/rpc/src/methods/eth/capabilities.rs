@@ -1,7 +1,7 @@
 //! `eth_capabilities`: describes the data that this node can serve, for request routers.
 
 use crate::{
-    context::shared_state::RpcApi,
+    context::RpcApi,
     error::RpcResult,
     methods::{
         method_metadata::LOCAL_READ,

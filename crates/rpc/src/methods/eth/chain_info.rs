@@ -2,7 +2,7 @@
 //! node.
 
 use crate::{
-    context::shared_state::RpcApi,
+    context::RpcApi,
     methods::{
         method_metadata::{CHAIN_ID_READ, CHAIN_READ, LOCAL_READ, MEMBER_INFO},
         registry::{MethodRegistry, RpcMethodThreadPolicy},

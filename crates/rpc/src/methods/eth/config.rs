@@ -1,7 +1,7 @@
 //! `eth_config`: the current, next and last scheduled hardfork (EIP-7910).
 
 use crate::{
-    context::shared_state::RpcApi,
+    context::RpcApi,
     methods::{
         method_metadata::LOCAL_READ,
         registry::{MethodRegistry, RpcMethodThreadPolicy},

@@ -2,7 +2,7 @@
 
 use crate::{
     context::{
-        shared_state::RpcApi,
+        RpcApi,
         workers::{CancelToken, read_timeout_error},
     },
     error::{RpcError, RpcResult},

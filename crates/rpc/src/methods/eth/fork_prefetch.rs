@@ -2,7 +2,7 @@
 //! block building need not wait.
 
 use crate::{
-    context::{forked_state_reads::ForkPrefetchScope, shared_state::RpcApi},
+    context::{RpcApi, forked_state_reads::ForkPrefetchScope},
     methods::eth::call_simulation::CallSimulation,
 };
 use alloy_consensus::{Transaction as _, TxEnvelope, transaction::SignerRecoverable};

@@ -5,10 +5,7 @@
 //! block in its state. Only the next block decides whether an estimate fails.
 
 use crate::{
-    context::{
-        failed_estimates::EstimatedCall, forked_state_reads, shared_state::RpcApi,
-        workers::CancelToken,
-    },
+    context::{RpcApi, failed_estimates::EstimatedCall, forked_state_reads, workers::CancelToken},
     error::{RpcError, RpcErrorKind, RpcResult},
     methods::{
         console_log::{ConsoleLogInspector, format_reverted_call},

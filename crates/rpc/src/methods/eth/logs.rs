@@ -3,9 +3,9 @@
 
 use crate::{
     context::{
+        RpcApi,
         head_event::{EventLogPosition, LogFilterValues},
         json_conversion::{self, RpcLogList},
-        shared_state::RpcApi,
         workers::{CancelToken, read_timeout_error},
     },
     error::{RpcError, RpcResult},

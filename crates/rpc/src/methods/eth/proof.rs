@@ -1,7 +1,7 @@
 //! `eth_getProof`: Merkle proofs of an account and its storage slots (EIP-1186).
 
 use crate::{
-    context::{shared_state::RpcApi, workers::CancelToken},
+    context::{RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         eth::state::parse_storage_slot,

@@ -3,8 +3,10 @@
 use super::call_simulation::CallSimulation;
 use crate::{
     context::{
-        call_database::BlockWrites, shared_state::RpcApi, system_calls::apply_system_calls,
-        transaction_search::LocatedTransaction, workers::CancelToken,
+        RpcApi,
+        call_database::{BlockWrites, system_calls::apply_system_calls},
+        transaction_search::LocatedTransaction,
+        workers::CancelToken,
     },
     error::{RpcError, RpcResult},
     methods::eth::state_overrides::StateOverrides,

@@ -3,8 +3,8 @@
 
 use crate::{
     context::{
-        head_event::HeadEvent, json_conversion, proxy_retry::is_retried_request,
-        receipt_waits::report_receipt_wait, shared_state::RpcApi, workers::ReadCostClass,
+        RpcApi, head_event::HeadEvent, json_conversion, proxy_retry::is_retried_request,
+        receipt_waits::report_receipt_wait, workers::ReadCostClass,
     },
     error::{RpcError, RpcResult, SEND_SYNC_NOT_READY_CODE, SEND_SYNC_TIMEOUT_CODE},
     methods::{method_metadata::TX_SUBMISSION, registry::MethodRegistry},

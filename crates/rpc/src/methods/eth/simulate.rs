@@ -8,7 +8,7 @@ mod simulator;
 mod state_diff;
 
 use crate::{
-    context::{shared_state::RpcApi, workers::CancelToken},
+    context::{RpcApi, workers::CancelToken},
     error::{CLIENT_LIMIT_EXCEEDED_CODE, RpcError, RpcResult},
     methods::{
         eth::{call_many::total_call_count_limit, state_overrides::StateOverrides},

@@ -1,9 +1,7 @@
 //! Methods that read balances, nonces, code and storage at a block.
 
 use crate::{
-    context::{
-        forked_state_reads::attach_current_trial, shared_state::RpcApi, workers::CancelToken,
-    },
+    context::{RpcApi, forked_state_reads::attach_current_trial, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         method_metadata::{

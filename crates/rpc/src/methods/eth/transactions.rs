@@ -2,7 +2,7 @@
 
 use crate::{
     context::{
-        block_id::SMALL_BLOCK_GAS_MAX, json_conversion, shared_state::RpcApi,
+        RpcApi, block_id::SMALL_BLOCK_GAS_MAX, json_conversion,
         transaction_search::LocatedTransaction,
     },
     error::RpcResult,

@@ -2,7 +2,7 @@
 
 use super::filter_not_found_error;
 use crate::{
-    context::{shared_state::RpcApi, workers::CancelToken},
+    context::{RpcApi, workers::CancelToken},
     error::RpcResult,
     methods::{eth::logs::LogFilter, registry::to_raw_json},
 };

@@ -17,6 +17,7 @@ use super::{
 };
 use crate::{
     context::{
+        RpcApi,
         cancel_on_disconnect::cancel_if_abandoned,
         proxy_retry::{
             cursor_exchange::{
@@ -24,7 +25,6 @@ use crate::{
             },
             is_retried_request,
         },
-        shared_state::RpcApi,
         workers::ReadCostClass,
     },
     error::{RpcError, RpcResult},

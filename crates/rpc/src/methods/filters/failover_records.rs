@@ -1,7 +1,7 @@
 //! The records from which any member can continue a log or block filter. They are kept in memory,
 //! outside the Raft log.
 
-use crate::{context::shared_state::RpcApi, methods::eth::logs::LogFilter};
+use crate::{context::RpcApi, methods::eth::logs::LogFilter};
 use alloy_primitives::{B64, U128};
 use blockraft_primitives::limits::{
     RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_TIMEOUT_MS, RPC_FORWARDER_CURSOR_COUNT_MAX,

@@ -6,8 +6,8 @@
 
 use super::{BlockSubscription, notify_head_change};
 use crate::context::{
+    RpcApi,
     head_event::HeadEvent,
-    shared_state::RpcApi,
     subscription_events::next_event,
     websocket_session::{SubscriptionEndReason, SubscriptionSender},
 };

@@ -3,8 +3,7 @@
 use super::to_json_string;
 use crate::{
     context::{
-        json_conversion,
-        shared_state::RpcApi,
+        RpcApi, json_conversion,
         websocket_session::{SubscriptionEndReason, SubscriptionSender},
     },
     error::{RpcError, RpcResult},

@@ -8,9 +8,9 @@ use super::{
 };
 use crate::{
     context::{
+        RpcApi,
         block_id::refuse_pending_block,
         sender_recovery,
-        shared_state::RpcApi,
         workers::{CancelToken, evm_timeout_error},
     },
     error::{RpcError, RpcResult},

@@ -3,7 +3,7 @@
 
 use super::{TraceBudget, run_with_tracer, state_before_transaction, tx_env_of};
 use crate::{
-    context::{shared_state::RpcApi, workers::CancelToken},
+    context::{RpcApi, workers::CancelToken},
     error::RpcResult,
 };
 use alloy_primitives::{Address, B256};

@@ -6,7 +6,7 @@
 //! it has a key; or by a test method. Nonces therefore prove which blocks can be skipped. The index
 //! of senders only proposes them, and whatever cannot be proved is traced.
 
-use crate::context::{shared_state::RpcApi, workers::CancelToken};
+use crate::context::{RpcApi, workers::CancelToken};
 use alloy_primitives::Address;
 use blockraft_primitives::{Account, SealedBlock, StateReader, impersonated_sender};
 use std::{cell::OnceCell, collections::BTreeMap, ops::Range};

@@ -10,7 +10,7 @@ use super::{
     tx_env_of,
 };
 use crate::{
-    context::{shared_state::RpcApi, workers::CancelToken},
+    context::{RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         eth::{

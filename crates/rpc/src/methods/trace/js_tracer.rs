@@ -14,7 +14,7 @@ pub use child_process::run_js_tracer_host;
 
 use super::timeout::{EXECUTION_TIMEOUT, TraceTimeouts};
 use crate::{
-    context::{shared_state::RpcApi, workers::RpcWorkers},
+    context::{RpcApi, workers::RpcWorkers},
     error::{RpcError, RpcResult},
     methods::eth::call_simulation::CallSimulation,
 };

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     context::{
-        shared_state::RpcApi,
+        RpcApi,
         transaction_search::LocatedTransaction,
         workers::{CancelToken, evm_timeout_error},
     },

@@ -4,8 +4,8 @@
 use super::state_inside_block;
 use crate::{
     context::{
+        RpcApi,
         block_id::refuse_pending_block,
-        shared_state::RpcApi,
         workers::{CancelToken, evm_timeout_error},
     },
     error::{RpcError, RpcResult},

@@ -2,7 +2,7 @@
 //! operator's maximum for the request.
 
 use crate::{
-    context::{shared_state::RpcApi, workers::CancelToken},
+    context::{RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
 };
 use alloy_rpc_types_trace::geth::{GethDebugTracerType, GethDebugTracingOptions};

@@ -2,7 +2,7 @@
 
 use super::{CallSimulation, request_fee_cap};
 use crate::{
-    context::{shared_state::RpcApi, system_calls::DeferredSystemCalls, workers::CancelToken},
+    context::{RpcApi, call_database::system_calls::DeferredSystemCalls, workers::CancelToken},
     error::RpcResult,
     methods::eth::state_overrides::StateOverrides,
 };

@@ -8,9 +8,7 @@ use super::{
     state_diff::cached_state_diff,
 };
 use crate::{
-    context::{
-        block_id::StateAtBlock, json_conversion, shared_state::RpcApi, workers::CancelToken,
-    },
+    context::{RpcApi, block_id::StateAtBlock, json_conversion, workers::CancelToken},
     error::{
         BASE_FEE_TOO_LOW_CODE, BLOCK_GAS_LIMIT_EXCEEDED_CODE, CLIENT_LIMIT_EXCEEDED_CODE,
         EXECUTION_REVERTED_CODE, INIT_CODE_TOO_LARGE_CODE, INSUFFICIENT_FUNDS_CODE,

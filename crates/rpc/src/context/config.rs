@@ -1,17 +1,12 @@
 //! Configuration of the RPC server.
 
-use crate::{
-    AdminKey, JwtSecret,
-    methods::{method_classes::classify_built_in_method, registry::MethodRegistry},
-};
+use crate::{AdminKey, JwtSecret};
 use alloy_primitives::U256;
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_api::{AllowlistBackend, DevConsoleLine, EngineApiCall};
 use blockraft_contract_abi::ContractArtifactStore;
 use blockraft_primitives::{FinalityHashes, limits::RPC_CONNECTION_COUNT_MAX};
-use blockraft_rpc_transport::{
-    idempotent_requests::MethodClassifier, timeouts::RpcTimeouts, tls::CertificateSource,
-};
+use blockraft_rpc_transport::{timeouts::RpcTimeouts, tls::CertificateSource};
 use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{
     runtime::Handle,
@@ -66,8 +61,6 @@ pub struct RpcConfig {
     /// Whether to serve `testing_buildBlockV1` on a chain that is not for development, as `dev`
     /// does for a consensus client.
     pub builds_test_blocks: bool,
-    /// The test methods, which are served only on a development chain.
-    pub test_methods: TestMethodProvider,
     /// If set, the key that test methods and signing methods require.
     pub test_method_key: Option<crate::TestMethodApiKey>,
     /// The configuration of the `perm_` methods; `None` disables them.
@@ -122,7 +115,6 @@ impl RpcConfig {
             finality_hashes: None,
             signers: Vec::new(),
             builds_test_blocks: false,
-            test_methods: TestMethodProvider::NONE,
             test_method_key: None,
             admin: None,
             js_tracer_program: None,
@@ -135,26 +127,6 @@ impl RpcConfig {
             compared_flags: ComparedFlags::default(),
         }
     }
-}
-
-/// The test methods of a development chain, such as `evm_mine`, which another crate implements.
-#[derive(Clone, Copy, Debug)]
-pub struct TestMethodProvider {
-    /// Adds the test methods.
-    pub register: fn(&mut MethodRegistry),
-    /// Replaces the test methods that differ on an anvil-compatible chain.
-    pub register_anvil_overrides: fn(&mut MethodRegistry),
-    /// Returns the class of any method, whether it is a test method or a built-in one.
-    pub classify: MethodClassifier,
-}
-
-impl TestMethodProvider {
-    /// The provider that adds no method.
-    pub const NONE: Self = Self {
-        register: |_| {},
-        register_anvil_overrides: |_| {},
-        classify: classify_built_in_method,
-    };
 }
 
 /// The options of an RPC server that apply only to a development chain.

@@ -127,7 +127,7 @@ fn verify_time_claims(claims: &JwtClaims, now: u64) -> Result<(), &'static str> 
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::context::jwt::*;
 
     const NOW: u64 = 1_700_000_000;
     const SECRET: JwtSecret = JwtSecret::new([7; 32]);

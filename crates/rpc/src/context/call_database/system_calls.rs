@@ -3,7 +3,7 @@
 //! Most calls read nothing that the system calls write, so a forecast makes them only at the first
 //! read that they may affect.
 
-use super::call_database::{BlockWrites, CallDatabase};
+use super::{BlockWrites, CallDatabase};
 use alloy_consensus::Header;
 use alloy_evm::{EvmFactory, eth::EthEvmFactory};
 use alloy_primitives::U256;
