@@ -10,12 +10,11 @@ use crate::{
     network::SimulatedNetwork,
     node::{
         NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent,
-        SimulatedPeerPacket,
+        SimulatedPeerPacket, tx_gateway::ClientTxResponse,
     },
     raft_membership::SimulatedRaftMembership,
     rng::SeededRng,
     simulated_chain::{FatalNodeError, SimulatedChainConfig},
-    tx_gateway::ClientTxResponse,
     workload::{
         EncodedClientTransaction, SENDER_COUNT_MAX, TransactionGenerator, allowlist_without_sender,
         member_genesis, simulation_genesis,

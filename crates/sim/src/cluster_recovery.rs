@@ -12,7 +12,6 @@ mod environment;
 mod fault_injection;
 mod invariants;
 mod messages;
-mod peer_polling;
 mod planted_bugs;
 mod simulated_machine;
 mod simulation_loop;
@@ -21,6 +20,9 @@ pub use planted_bugs::ClusterRecoveryMutant;
 
 use environment::RecoverySimulationEnvironment;
 use simulation_loop::ClusterRecoverySimulation;
+
+/// The name of an invariant, and how it was violated.
+type InvariantViolation = (&'static str, String);
 
 /// A fault that Raft's guarantees do not cover, such as a lost or rolled-back disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

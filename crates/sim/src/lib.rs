@@ -18,17 +18,13 @@
 //! same trace, bit for bit. [`ChainSimulationMutant`]s are bugs that a run plants around the
 //! product's code: a simulator that does not find them would not find real ones.
 
-mod block_production;
 mod chain_simulation;
-mod clock_skew_probes;
 mod cluster_recovery;
-mod distributed_execution;
 mod event_trace;
 mod faults;
 mod follow_upstream;
 mod invariant_observer;
 mod invariants;
-mod leader_confirmation;
 mod log_entry_builders;
 mod network;
 mod node;
@@ -39,8 +35,6 @@ mod raft_membership;
 mod rng;
 mod simulated_chain;
 mod simulated_storage;
-mod state_transfer;
-mod tx_gateway;
 mod workload;
 
 use chain_simulation::ChainSimulation;

@@ -1,31 +1,39 @@
 //! A simulated member: its event loop, and the links between the simulated Raft, the chain and the
 //! producer.
 
+mod block_production;
+mod clock_skew_probes;
+mod distributed_execution;
+mod leader_confirmation;
+mod mutated_producer;
+mod state_transfer;
+pub(crate) mod tx_gateway;
+
 use crate::{
     SIMULATION_START_UNIX_MS,
-    block_production::TxBatchOrigin,
-    clock_skew_probes::SimulatedClock,
-    distributed_execution::{DistributedExecutionState, WORK_UNIT_PARENT_TIMEOUT_MS},
     invariant_observer::{InvariantObserver, ObservedLogEntry},
     invariants::SimulationObservation,
-    leader_confirmation::PendingLeaderConfirmations,
-    planted_bugs::ProducerWithPlantedBug,
     raft::{SimulatedRaft, SimulatedRaftMessage, SimulatedRaftOutput},
     raft_membership::SimulatedRaftMembership,
     rng::SeededRng,
     simulated_chain::{FatalNodeError, SimulatedChain, SimulatedChainConfig},
     simulated_storage::SimulatedDisk,
-    state_transfer::{SimulatedStateTransfer, SimulatedStateTransferMessage},
-    tx_gateway::{ClientTxResponse, SimulatedGateway},
 };
 use alloy_primitives::Bytes;
+use block_production::TxBatchOrigin;
 use blockraft_primitives::{MonotonicMillis, NodeId, RaftLogPosition};
 use blockraft_replica::{
     AppliedEntryResult, BlockBuildId, BlockBuildRequest, BlockProducerInput, ChainView,
     ClockReading, ProposalFailure, ProposedEntryId,
 };
 use blockraft_scheduler::{ExecutionDistributionPolicy, ExecutionJobEvent, WorkUnit};
+use clock_skew_probes::SimulatedClock;
+use distributed_execution::{DistributedExecutionState, WORK_UNIT_PARENT_TIMEOUT_MS};
+use leader_confirmation::PendingLeaderConfirmations;
+use mutated_producer::ProducerWithPlantedBug;
+use state_transfer::{SimulatedStateTransfer, SimulatedStateTransferMessage};
 use std::{collections::BTreeMap, rc::Rc};
+use tx_gateway::{ClientTxResponse, SimulatedGateway};
 
 /// Number of entries that may accumulate in the log before it is compacted.
 const LOG_COMPACTION_SLACK_ENTRIES: u64 = 25;

@@ -1,14 +1,8 @@
 //! The bugs that the chain simulator plants, to show that its invariants find real ones.
 //!
 //! The product's crates contain none of them. The simulator plants each from outside: it changes
-//! the inputs and actions of the producer ([`ProducerWithPlantedBug`]), the chain that the
-//! `replica` crate reads ([`MutatedChainView`]), or the way in which it executes a decision.
-
-mod block_producer;
-mod chain_view;
-
-pub(crate) use block_producer::ProducerWithPlantedBug;
-pub(crate) use chain_view::MutatedChainView;
+//! the inputs and actions of the producer (`ProducerWithPlantedBug`), the chain that the
+//! `replica` crate reads (`MutatedChainView`), or the way in which it executes a decision.
 
 /// A deliberate bug in the production or the application of blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

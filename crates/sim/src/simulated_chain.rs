@@ -1,8 +1,10 @@
 //! Runs the `replica` crate on simulated storage. Each step of a log entry is visible immediately
 //! and persisted later, so a crash loses the newest steps.
 
+pub(crate) mod mutated_view;
+
 use crate::{
-    planted_bugs::{ChainSimulationMutant, MutatedChainView},
+    planted_bugs::ChainSimulationMutant,
     simulated_storage::{InMemoryLedger, SimulatedDisk, SimulatedStorageWrite},
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
@@ -21,6 +23,7 @@ use blockraft_replica::{
 };
 use blockraft_trie::StateTrie;
 use blockraft_txpool::TransactionPool;
+use mutated_view::MutatedChainView;
 use std::{cell::RefCell, collections::VecDeque, error::Error, ops::Deref, sync::Arc};
 
 /// Calldata that marks a transaction as one that makes the executor panic.

@@ -2,9 +2,8 @@
 //! them.
 
 use super::{
-    DataLossSafeguard, FaultOutsideRaftModel,
+    DataLossSafeguard, FaultOutsideRaftModel, InvariantViolation,
     environment::{RecoverySimulationEnvironment, TransactionLossTracker},
-    invariants::InvariantViolation,
     simulated_machine::RecoverySimulationMachine,
     simulation_loop::ClusterRecoverySimulation,
 };

@@ -2,8 +2,8 @@
 //! real node's probes of the other members, and its check of an earlier block's state root.
 
 use super::{
-    ClusterRecoveryMutant, invariants::InvariantViolation,
-    simulated_machine::RecoverySimulationMachine, simulation_loop::ClusterRecoverySimulation,
+    ClusterRecoveryMutant, InvariantViolation, simulated_machine::RecoverySimulationMachine,
+    simulation_loop::ClusterRecoverySimulation,
 };
 use crate::simulated_storage::InMemoryLedger;
 use blockraft_membership::find_disputed_blocks;

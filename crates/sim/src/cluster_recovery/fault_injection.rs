@@ -1,8 +1,7 @@
 //! Injects the faults of a recovery run: many that Raft tolerates, and one that it does not.
 
 use super::{
-    FaultOutsideRaftModel, invariants::InvariantViolation,
-    simulation_loop::ClusterRecoverySimulation,
+    FaultOutsideRaftModel, InvariantViolation, simulation_loop::ClusterRecoverySimulation,
 };
 use crate::{
     event_trace::SIMULATOR_TRACE_ID,

@@ -2,17 +2,15 @@
 //! `docs/internals/simulators.md` lists them.
 
 use super::{
-    FaultOutsideRaftModel, peer_polling::ClusterRecoveryDecision,
-    simulated_machine::RecoverySimulationMachine, simulation_loop::ClusterRecoverySimulation,
+    FaultOutsideRaftModel, InvariantViolation,
+    simulated_machine::{RecoverySimulationMachine, peer_polling::ClusterRecoveryDecision},
+    simulation_loop::ClusterRecoverySimulation,
 };
 use alloy_primitives::B256;
 use blockraft_membership::PeerStateComparison;
 use blockraft_primitives::PoolAdmissionId;
 use blockraft_replica::ChainView;
 use std::collections::BTreeMap;
-
-/// The name of an invariant, and how it was violated.
-pub(super) type InvariantViolation = (&'static str, String);
 
 impl ClusterRecoverySimulation {
     pub(super) fn check_decision(

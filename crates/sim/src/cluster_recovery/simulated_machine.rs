@@ -1,10 +1,11 @@
 //! A machine of a recovery run: its disk, and the process that runs Raft under the quarantine and
 //! applies entries.
 
+pub(super) mod peer_polling;
+
 use super::{
     environment::RecoverySimulationEnvironment,
     messages::RecoverySimulationPacket,
-    peer_polling::MembershipProbeRound,
     planted_bugs::{PeersPresumedOnSameChain, mutate_head_history},
 };
 use crate::{
@@ -18,6 +19,7 @@ use blockraft_membership::{
 };
 use blockraft_primitives::{LogEntry, NodeId, RaftLogPosition, generate_raft_id};
 use blockraft_replica::ChainView;
+use peer_polling::MembershipProbeRound;
 use std::rc::Rc;
 
 /// A machine's state in memory, which a crash loses.

@@ -1,12 +1,10 @@
 //! The phases of a recovery run, its clock and its network.
 
 use super::{
-    ClusterRecoveryMutant, FaultOutsideRaftModel, RecoverySimulationStats,
+    ClusterRecoveryMutant, FaultOutsideRaftModel, InvariantViolation, RecoverySimulationStats,
     environment::{NonBlockEntryKind, RecoverySimulationEnvironment, TransactionLossTracker},
-    invariants::InvariantViolation,
     messages::RecoverySimulationPacket,
-    peer_polling::ClusterRecoveryDecision,
-    simulated_machine::RecoverySimulationMachine,
+    simulated_machine::{RecoverySimulationMachine, peer_polling::ClusterRecoveryDecision},
 };
 use crate::{
     event_trace::{SIMULATOR_TRACE_ID, SimulationTrace},

@@ -4,12 +4,11 @@
 //! Some blocks get a second round. When the last job closes, the block is built from the outcomes
 //! that were stored, and must equal the block of the serial executor.
 
+use super::{
+    NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent, SimulatedPeerPacket,
+};
 use crate::{
     ChainSimulationMutant,
-    node::{
-        NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent,
-        SimulatedPeerPacket,
-    },
     simulated_chain::{FatalNodeError, SimulatedChain},
 };
 use alloy_consensus::{Header, Sealed};

@@ -1,7 +1,7 @@
 //! Plants bugs by hiding a part of the chain from the `replica` crate.
 
-use super::ChainSimulationMutant;
-use crate::simulated_chain::SimulatedChain;
+use super::SimulatedChain;
+use crate::planted_bugs::ChainSimulationMutant;
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
 use blockraft_primitives::{
@@ -23,7 +23,7 @@ pub(crate) struct MutatedChainView<'a> {
 
 impl<'a> MutatedChainView<'a> {
     /// Returns the view of the chain that the block producer reads.
-    pub(super) fn for_producer(chain: &'a SimulatedChain) -> Self {
+    pub(crate) fn for_producer(chain: &'a SimulatedChain) -> Self {
         let mut view = Self::unchanged(chain);
         if chain.config.mutant == Some(ChainSimulationMutant::RevertsIgnored) {
             Arc::make_mut(&mut view.development).last_change_log_index = 0;

@@ -1,14 +1,11 @@
 //! Runs a member's block producer: gives it the simulated time, and performs its actions on the
 //! simulated Raft and network.
 
+use super::{
+    NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent, SimulatedPeerPacket,
+};
 use crate::{
-    SIMULATION_START_UNIX_MS,
-    invariants::SimulationObservation,
-    node::{
-        NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent,
-        SimulatedPeerPacket,
-    },
-    simulated_chain::BlockCorruption,
+    SIMULATION_START_UNIX_MS, invariants::SimulationObservation, simulated_chain::BlockCorruption,
 };
 use blockraft_primitives::{ClusterVersion, MonotonicMillis, NodeId, Transaction};
 use blockraft_replica::{

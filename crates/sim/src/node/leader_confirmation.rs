@@ -1,15 +1,11 @@
 //! Delays admission verdicts that refuse a transaction until a quorum has confirmed the leader's
 //! term, as Raft's read barrier does in the node.
 
-use crate::{
+use super::{
+    NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent, SimulatedPeerPacket,
     block_production::TxBatchOrigin,
-    invariants::SimulationObservation,
-    node::{
-        NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent,
-        SimulatedPeerPacket,
-    },
-    planted_bugs::ChainSimulationMutant,
 };
+use crate::{invariants::SimulationObservation, planted_bugs::ChainSimulationMutant};
 use blockraft_primitives::NodeId;
 use blockraft_replica::PrecheckAndPoolVerdicts;
 use blockraft_txpool::{PoolError, TxBatchRefusal};

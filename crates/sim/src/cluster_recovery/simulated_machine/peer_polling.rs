@@ -2,11 +2,11 @@
 //! crate. They simulate the real node's bootstrap task, split-brain watcher, peer monitor and
 //! quarantine review.
 
-use super::{
+use super::RecoverySimulationMachine;
+use crate::cluster_recovery::{
     environment::RecoverySimulationEnvironment,
     messages::{MembershipProbeRequest, MembershipProbeResponse, RecoverySimulationPacket},
     planted_bugs::{ClusterRecoveryMutant, mutate_head_history},
-    simulated_machine::RecoverySimulationMachine,
 };
 use alloy_primitives::B256;
 use blockraft_membership::{
@@ -26,9 +26,9 @@ const PROBE_ROUND_DURATION_MS: u64 = 160;
 /// The responses that a machine has collected in its current round of queries about its peers'
 /// cluster and chain.
 #[derive(Debug, Default)]
-pub(super) struct MembershipProbeRound {
+pub(crate) struct MembershipProbeRound {
     /// The end of the round, which also identifies it.
-    pub(super) ends_at: u64,
+    pub(crate) ends_at: u64,
     introductions: BTreeMap<u64, NodeDiscoveryInfo>,
     unresponsive_peers: BTreeSet<NodeId>,
     log_comparisons: BTreeMap<NodeId, RaftLogComparison>,
@@ -39,14 +39,14 @@ pub(super) struct MembershipProbeRound {
 /// A decision that creates or abandons a chain. The simulation checks it against the invariants
 /// before it is applied.
 #[derive(Debug)]
-pub(super) enum ClusterRecoveryDecision {
+pub(crate) enum ClusterRecoveryDecision {
     Found(BTreeSet<NodeId>),
     Yield,
     Abandon,
 }
 
 impl RecoverySimulationMachine {
-    pub(super) fn start_probe_round(
+    pub(crate) fn start_probe_round(
         &mut self,
         inquiry: Option<ChainDivergenceInquiry>,
         env: &mut RecoverySimulationEnvironment,
@@ -92,7 +92,7 @@ impl RecoverySimulationMachine {
         };
     }
 
-    pub(super) fn respond(
+    pub(crate) fn respond(
         &mut self,
         request: MembershipProbeRequest,
         env: &RecoverySimulationEnvironment,
@@ -114,7 +114,7 @@ impl RecoverySimulationMachine {
         }
     }
 
-    pub(super) fn on_response(
+    pub(crate) fn on_response(
         &mut self,
         from: NodeId,
         round: u64,
@@ -168,7 +168,7 @@ impl RecoverySimulationMachine {
 
     /// Evaluates the responses of the current round of peer probes, starts the next round, and
     /// returns the resulting decision, if any.
-    pub(super) fn finish_probe_round(
+    pub(crate) fn finish_probe_round(
         &mut self,
         env: &mut RecoverySimulationEnvironment,
     ) -> Option<ClusterRecoveryDecision> {

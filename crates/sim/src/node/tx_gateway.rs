@@ -1,12 +1,9 @@
 //! Receives raw transactions from clients and forwards them to the leader. The `replica` crate's
 //! [`TxForwardingRetryState`] decides on retries.
 
-use crate::{
+use super::{
+    NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent, SimulatedPeerPacket,
     block_production::TxBatchOrigin,
-    node::{
-        NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent,
-        SimulatedPeerPacket,
-    },
 };
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{Transaction, TxAdmissionBatch, limits::NO_LEADER_TIMEOUT_MS};

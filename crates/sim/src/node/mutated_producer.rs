@@ -1,7 +1,10 @@
 //! Plants bugs by changing the inputs and the actions of a member's block producer.
 
-use super::{ChainSimulationMutant, MutatedChainView};
-use crate::{block_production::TxBatchOrigin, simulated_chain::SimulatedChain};
+use super::block_production::TxBatchOrigin;
+use crate::{
+    planted_bugs::ChainSimulationMutant,
+    simulated_chain::{SimulatedChain, mutated_view::MutatedChainView},
+};
 use blockraft_primitives::{LogEntry, NodeId, node_number_from_raft_id};
 use blockraft_replica::{
     AppliedEntryResult, BlockProducer, BlockProducerAction, BlockProducerInput, ClockReading,

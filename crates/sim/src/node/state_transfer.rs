@@ -1,12 +1,10 @@
 //! State transfer: a member that is behind the compacted log pulls the state from any other member.
 //! All members retain their logs while that is in progress.
 
+use super::{NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedPeerPacket};
 use crate::{
-    invariants::SimulationObservation,
-    node::{NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedPeerPacket},
-    raft::MACHINE_COUNT_MAX,
-    raft_membership::SimulatedRaftMembership,
-    simulated_chain::FatalNodeError,
+    invariants::SimulationObservation, raft::MACHINE_COUNT_MAX,
+    raft_membership::SimulatedRaftMembership, simulated_chain::FatalNodeError,
     simulated_storage::SimulatedDisk,
 };
 use blockraft_primitives::NodeId;

@@ -1,13 +1,10 @@
 //! The wall clocks of simulated machines, and the transport of their probes. [`PeerClockSamples`]
 //! evaluates the responses, as in a real node.
 
-use crate::{
-    SIMULATION_START_UNIX_MS,
-    node::{
-        NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent,
-        SimulatedPeerPacket,
-    },
+use super::{
+    NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent, SimulatedPeerPacket,
 };
+use crate::SIMULATION_START_UNIX_MS;
 use blockraft_membership::{ClockSkewVerdict, LocalClockCheck, PeerClockSample, PeerClockSamples};
 use blockraft_primitives::{NodeId, limits::PEER_PROBE_TIMEOUT_MS};
 use blockraft_replica::BlockProducerInput;
