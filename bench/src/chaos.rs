@@ -20,7 +20,6 @@ mod cluster_samples;
 mod data_directories;
 mod data_loss_scenarios;
 mod disk_faults;
-mod event_streams;
 mod execution_audit;
 mod fake_clocks;
 mod fault_injector;
@@ -31,10 +30,8 @@ mod latest_block_reads;
 mod member_comparison;
 mod network_proxies;
 mod nonce_check;
-mod read_order;
 mod report;
 mod saved_transactions;
-mod stream_failures;
 mod timeline;
 mod upstream_node;
 
@@ -55,7 +52,6 @@ use address_clients::AddressClients;
 use alloy_primitives::{B256, Bytes, U64};
 use anyhow::{Context, ensure};
 use backup_checker::{BackupChecker, BackupReport};
-use block_liveness::BlockLivenessReport;
 use clap::Args;
 use cluster_address::ClusterAddress;
 use disk_faults::MemberFileSystems;
@@ -69,7 +65,8 @@ use latest_block_reads::LatestBlockPollers;
 use member_comparison::{ComparedNode, MemberComparisonReport, last_transfer_block};
 use network_proxies::{NetworkConditions, NetworkFaultProxies, ProxiedPort};
 use report::{
-    CHAIN_ABANDONED_LOG_TEXT, ChaosReport, FinalClusterReport, InjectedFaultReport, PANIC_LOG_TEXT,
+    BlockLivenessReport, CHAIN_ABANDONED_LOG_TEXT, ChaosReport, FinalClusterReport,
+    InjectedFaultReport, PANIC_LOG_TEXT,
 };
 use serde_json::{Value, json};
 use std::{

@@ -3,7 +3,10 @@
 
 use super::{
     address_connection::{ClientPatience, RecordedClient},
-    address_history::{AddressHistory, MinedPayment, ObservedChain, PaymentOutcome},
+    address_history::{
+        AddressHistory, MinedPayment, ObservedChain, PaymentOutcome,
+        read_order::{MonotonicValue, ObservationSource, check_read_order},
+    },
     address_listeners::{EventFields, follow_subscription, poll_filter},
     address_readers::{HTTP_READER_COUNT, read_in_bursts},
     address_report::AddressReport,
@@ -12,7 +15,6 @@ use super::{
     feature_selection::{
         ADDRESS_PAYER_COUNT, ChaosClusterFeatures, LOGGER_CALL_GAS_LIMIT, LOGGER_CONTRACT,
     },
-    read_order::{MonotonicValue, ObservationSource, check_read_order},
     timeline::RunCondition,
 };
 use crate::{

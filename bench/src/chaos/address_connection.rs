@@ -2,8 +2,10 @@
 //! failures of its requests.
 
 use super::{
-    address_history::AddressHistory,
-    read_order::{MonotonicValue, ObservationSource, ValueObservation},
+    address_history::{
+        AddressHistory,
+        read_order::{MonotonicValue, ObservationSource, ValueObservation},
+    },
     timeline::RunCondition,
 };
 use crate::{

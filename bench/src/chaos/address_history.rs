@@ -1,14 +1,18 @@
 //! The responses that the clients of the cluster address received, and their comparison with the
 //! final chain.
 
+pub(super) mod event_streams;
+pub(super) mod read_order;
+pub(super) mod stream_failures;
+
 use super::{
     address_report::{AddressReport, Exemption},
     cluster_samples::ClusterSamples,
-    event_streams::{ChainEvent, EventStream},
-    read_order::{MonotonicValue, ObservationSource, ValueObservation, check_read_order},
     timeline::{RunCondition, RunTimeline, TimeSpan},
 };
 use alloy_primitives::{B256, Bytes};
+use event_streams::{ChainEvent, EventStream};
+use read_order::{MonotonicValue, ObservationSource, ValueObservation, check_read_order};
 use std::{
     collections::BTreeMap,
     time::{Duration, Instant},

@@ -2,10 +2,12 @@
 
 use super::{
     address_connection::RecordedClient,
-    event_streams::{ChainEvent, EventStream, StreamEnd},
+    address_history::{
+        event_streams::{ChainEvent, EventStream, StreamEnd},
+        read_order::{MonotonicValue, ObservationSource},
+        stream_failures::StreamFailure,
+    },
     feature_selection::LOGGER_CONTRACT,
-    read_order::{MonotonicValue, ObservationSource},
-    stream_failures::StreamFailure,
 };
 use alloy_primitives::{B256, U64};
 use jsonrpsee::core::client::SubscriptionClientT;

@@ -2,7 +2,8 @@
 //! enough requests in flight for the forwarder to divide them.
 
 use super::{
-    address_connection::RecordedClient, address_history::AddressHistory, read_order::MonotonicValue,
+    address_connection::RecordedClient,
+    address_history::{AddressHistory, read_order::MonotonicValue},
 };
 use std::time::{Duration, Instant};
 use tokio::time::{MissedTickBehavior, interval_at};

@@ -1,14 +1,16 @@
 //! Checks that a ready chain includes a valid payment soon after a fault, also if that fault has
 //! interrupted the load of a saved state. No client of a chaos run switches mining off.
 
-use super::{data_loss_scenarios::wait_until_cluster_settles, fault_injector::FaultInjector};
+use super::{
+    data_loss_scenarios::wait_until_cluster_settles, fault_injector::FaultInjector,
+    report::BlockLivenessReport,
+};
 use crate::{
     cluster_harness::CLUSTER_SETTLE_TIMEOUT, funded_accounts::stress_accounts, genesis::CHAIN_ID,
     rpc::JsonRpcClient, stdout::BenchOutputFormat, workload_generator::sign_value_transfer,
 };
 use alloy_primitives::{Address, B256, U64, hex};
 use anyhow::Context;
-use serde::Serialize;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
@@ -23,17 +25,6 @@ const SHORT_LOAD_BLOCK_COUNT: u64 = 100;
 const LONG_LOAD_BLOCK_COUNT: u64 = 900_000;
 /// The account that another client edits while a payment waits.
 const EDITED_ACCOUNT: Address = Address::repeat_byte(0x77);
-
-/// The payments that were sent after faults and loads.
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct BlockLivenessReport {
-    pub(crate) checked_payments: usize,
-    /// The longest time from a fault to the receipt of its payment, in milliseconds.
-    pub(crate) longest_inclusion_ms: f64,
-    /// One description for each payment that no block included in time.
-    pub(crate) stalls: Vec<String>,
-}
 
 /// The way in which the load of a saved state ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,6 @@
 use super::{
     address_report::{AddressReport, Exemption, ReadOrderReport},
     backup_checker::BackupReport,
-    block_liveness::BlockLivenessReport,
     execution_audit::ExecutionAuditReport,
     fault_plan::FaultPlanStep,
     feature_selection::ChaosClusterFeatures,
@@ -114,6 +113,17 @@ pub(crate) struct DataLossReport {
     pub(crate) ready_comparisons: u64,
     /// Number of comparisons in which ready members had two hashes at one height.
     pub(crate) ready_with_two_hashes: u64,
+}
+
+/// The payments that were sent after faults and loads.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct BlockLivenessReport {
+    pub(crate) checked_payments: usize,
+    /// The longest time from a fault to the receipt of its payment, in milliseconds.
+    pub(crate) longest_inclusion_ms: f64,
+    /// One description for each payment that no block included in time.
+    pub(crate) stalls: Vec<String>,
 }
 
 /// The faults of a run, and how fast the cluster recovered.

@@ -1,7 +1,7 @@
 //! The causes for which the manual lets a filter or a subscription at the cluster address end.
 
-use super::{
-    address_history::AddressHistory,
+use super::AddressHistory;
+use crate::chaos::{
     address_report::Exemption,
     cluster_samples::{ClusterSamples, SAMPLE_GAP_MAX, STEADY_DURATION_MIN},
     timeline::{RunCondition, TimeSpan},
@@ -130,7 +130,7 @@ impl StreamFailure {
 
 #[cfg(test)]
 mod tests {
-    use super::{Exemption::*, RunCondition::*, *};
+    use crate::chaos::address_history::stream_failures::{Exemption::*, RunCondition::*, *};
     use crate::chaos::{
         address_history::tests::history, cluster_samples::tests::SampledFault::*,
         timeline::tests::span,

@@ -1,10 +1,9 @@
 //! The check that a filter or a subscription gets each event once and in order, and ends only for a
 //! cause that the manual names.
 
-use super::{
-    address_history::AddressHistory,
+use super::{AddressHistory, stream_failures::StreamFailure};
+use crate::chaos::{
     address_report::{AddressReport, Exemption},
-    stream_failures::StreamFailure,
     timeline::{RunCondition, TimeSpan},
 };
 use alloy_primitives::B256;
@@ -169,7 +168,7 @@ impl EventStream {
 
 #[cfg(test)]
 mod tests {
-    use super::{Exemption::*, RunCondition::*, *};
+    use crate::chaos::address_history::event_streams::{Exemption::*, RunCondition::*, *};
     use crate::chaos::{address_history::tests::history, timeline::tests::span};
 
     fn event(number: u8) -> ChainEvent {

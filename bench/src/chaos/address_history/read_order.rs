@@ -1,8 +1,8 @@
 //! The check that the cluster address never goes back: a read that succeeds sees everything that an
 //! earlier response or notification has shown to any client, with or without a majority.
 
-use super::{
-    address_history::AddressHistory,
+use super::AddressHistory;
+use crate::chaos::{
     address_report::{AddressReport, Exemption},
     cluster_samples::STEADY_DURATION_MIN,
     timeline::{RunCondition, RunTimeline, TimeSpan},
@@ -165,7 +165,9 @@ fn exemption(
 
 #[cfg(test)]
 mod tests {
-    use super::{Exemption::*, MonotonicValue::*, ObservationSource::*, RunCondition::*, *};
+    use crate::chaos::address_history::read_order::{
+        Exemption::*, MonotonicValue::*, ObservationSource::*, RunCondition::*, *,
+    };
     use crate::chaos::{
         address_history::tests::history, cluster_samples::tests::SampledFault::*,
         timeline::tests::span,
