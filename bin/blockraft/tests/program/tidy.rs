@@ -1,6 +1,7 @@
 //! The rules of this repository that a program can check. Each test says what to do about it when
 //! it fails.
 
+mod import_cycles;
 mod layers;
 mod output;
 mod readability;

@@ -172,44 +172,6 @@ fn modules_import_only_from_lower_layers() {
     );
 }
 
-/// Returns the modules that are in an import cycle or import one, among the children of the module
-/// whose files are in `folder`. `module` is the last part of that module's path.
-fn modules_with_import_cycles(folder: &str, module: &str) -> Vec<String> {
-    let mut imports = BTreeMap::<String, Vec<String>>::new();
-    for file in files_ending(".rs").iter().filter(|file| !is_test(file)) {
-        let Some(path) = file.strip_prefix(folder) else { continue };
-        let importer = first_name(path);
-        let lines = shipped_lines(&read(file)).into_iter().map(|(_, line)| line);
-        let source = lines.collect::<String>().replace(' ', "");
-        let absolute = format!("{module}::");
-        let relative = "super::".repeat(path.split('/').count());
-        let trees = source.split(&absolute).skip(1).chain(source.split(&relative).skip(1));
-        let imported = trees.flat_map(imported_folders).filter(|name| *name != importer);
-        imports.entry(importer.clone()).or_default().extend(imported);
-    }
-    let recognised = imports.values().flatten().filter(|name| imports.contains_key(*name));
-    assert!(recognised.count() > 10, "imports are recognised");
-    // Modules that import no remaining module are removed, until only cycles and their importers
-    // are left.
-    while let Some((leaf, _)) =
-        imports.iter().find(|(_, names)| !names.iter().any(|name| imports.contains_key(name)))
-    {
-        let leaf = leaf.clone();
-        imports.remove(&leaf);
-    }
-    imports.into_keys().collect()
-}
-
-#[test]
-fn rpc_methods_and_benchmarks_have_no_import_cycles() {
-    for (folder, module) in [("crates/rpc/src/methods/", "methods"), ("bench/src/", "crate")] {
-        assert_no_violations(
-            &format!("these modules of {folder} are in an import cycle, or import one"),
-            modules_with_import_cycles(folder, module),
-        );
-    }
-}
-
 #[test]
 fn node_and_rpc_do_not_depend_on_each_other() {
     let manifests = manifests();
