@@ -1,7 +1,10 @@
 //! Tests that defaults and tools work on every hardfork that `--hardfork` offers, or name the
 //! hardfork that they need.
 
-use crate::cluster::harness::{Devnet, blockraft_command};
+use crate::{
+    cluster::harness::{Devnet, blockraft_command},
+    test_node::TestNode,
+};
 use alloy_primitives::{Address, U64, U256};
 use blockraft_primitives::Hardfork;
 use blockraft_test_support::{NodeProcess, RpcClient, reserve_ports, wait_until};
@@ -12,36 +15,27 @@ use std::process::Output;
 /// The oldest hardfork on which the contracts of the generated workload run.
 const WORKLOAD_HARDFORK_MIN: Hardfork = Hardfork::Shanghai;
 
-/// A running `dev` or `anvil` node, named by its command line.
-struct HardforkTestNode {
-    name: String,
-    port: u16,
-    client: RpcClient,
-    _process: NodeProcess,
+fn start_node(command: &str, hardfork: Hardfork) -> TestNode {
+    start_node_with_flags(&[command, "--hardfork", hardfork.name()])
 }
 
-impl HardforkTestNode {
-    fn start(command: &str, hardfork: Hardfork) -> Self {
-        Self::start_with_flags(&[command, "--hardfork", hardfork.name()])
-    }
+/// Starts `dev` or `anvil`, and names it by its command line.
+fn start_node_with_flags(flags: &[&str]) -> TestNode {
+    let port = reserve_ports(1);
+    let mut command = blockraft_command(flags);
+    command.args(["--silent", "--port", &port.to_string()]);
+    TestNode::wait_for_rpc(NodeProcess::spawn_graceful(&mut command), port)
+        .with_name(flags.join(" "))
+}
 
-    fn start_with_flags(flags: &[&str]) -> Self {
-        let port = reserve_ports(1);
-        let mut command = blockraft_command(flags);
-        command.args(["--silent", "--port", &port.to_string()]);
-        let mut process = NodeProcess::spawn_graceful(&mut command);
-        let client = process.wait_for_rpc(port);
-        Self { name: flags.join(" "), port, client, _process: process }
-    }
-
+impl TestNode {
     /// Sends a transaction without gas and fees, and checks that it succeeds.
     fn check_default_gas_and_fees(&self, mut request: Value) {
-        request["from"] = self.client.call("eth_accounts", json!([]))[0].take();
-        let hash = self.client.try_call("eth_sendTransaction", json!([request]));
+        request["from"] = self.call("eth_accounts", json!([]))[0].take();
+        let hash = self.try_call("eth_sendTransaction", json!([request]));
         let hash = hash.unwrap_or_else(|error| panic!("{}: {request}: {error}", self.name));
         let receipt = wait_until("the receipt", || {
-            Some(self.client.call("eth_getTransactionReceipt", json!([hash])))
-                .filter(Value::is_object)
+            Some(self.call("eth_getTransactionReceipt", json!([hash]))).filter(Value::is_object)
         });
         assert_ne!(receipt["status"], "0x0", "{}: {request}", self.name);
     }
@@ -49,8 +43,8 @@ impl HardforkTestNode {
     /// Checks that the only transaction of the head gives every percentile its tip.
     fn check_fee_history(&self) {
         let number = |value: &Value| Option::<U64>::deserialize(value).unwrap().unwrap_or_default();
-        let history = self.client.call("eth_feeHistory", json!(["0x1", "latest", [0, 100]]));
-        let receipts = self.client.call("eth_getBlockReceipts", json!(["latest"]));
+        let history = self.call("eth_feeHistory", json!(["0x1", "latest", [0, 100]]));
+        let receipts = self.call("eth_getBlockReceipts", json!(["latest"]));
         let tip = number(&receipts[0]["effectiveGasPrice"]) - number(&history["baseFeePerGas"][0]);
         assert_eq!(history["reward"], json!([[tip, tip]]), "{}", self.name);
     }
@@ -58,11 +52,11 @@ impl HardforkTestNode {
     /// Waits until the pool is empty, and checks that no transaction has failed.
     fn check_receipts(&self) {
         wait_until("an empty pool", || {
-            (self.client.call("txpool_status", json!([]))["pending"] == "0x0").then_some(())
+            (self.call("txpool_status", json!([]))["pending"] == "0x0").then_some(())
         });
-        let head = U64::deserialize(self.client.call("eth_blockNumber", json!([]))).unwrap();
+        let head = U64::deserialize(self.call("eth_blockNumber", json!([]))).unwrap();
         for number in 1..=head.to::<u64>() {
-            let receipts = self.client.call("eth_getBlockReceipts", json!([U64::from(number)]));
+            let receipts = self.call("eth_getBlockReceipts", json!([U64::from(number)]));
             for receipt in receipts.as_array().unwrap() {
                 assert_eq!(receipt["status"], "0x1", "{}: {receipt}", self.name);
             }
@@ -91,7 +85,7 @@ fn default_gas_and_fees_work_on_every_hardfork() {
     let anvil_cases = Hardfork::all().map(|hardfork| ("anvil", hardfork));
     for (command, hardfork) in dev_hardforks().map(|hardfork| ("dev", hardfork)).chain(anvil_cases)
     {
-        let node = HardforkTestNode::start(command, hardfork);
+        let node = start_node(command, hardfork);
         node.check_default_gas_and_fees(
             json!({ "to": Address::repeat_byte(0x51), "value": "0x1" }),
         );
@@ -107,7 +101,7 @@ fn load_works_on_every_hardfork_or_names_the_one_it_needs() {
     let anvil_cases = [Hardfork::Frontier, Hardfork::NEWEST].map(|hardfork| ("anvil", hardfork));
     for (command, hardfork) in dev_hardforks().map(|hardfork| ("dev", hardfork)).chain(anvil_cases)
     {
-        let node = HardforkTestNode::start(command, hardfork);
+        let node = start_node(command, hardfork);
         let url = format!("http://127.0.0.1:{}", node.port);
         let mut load = blockraft_command(&["load", "--rpc", &url, "--tps", "40", "--seconds", "1"]);
         check_success_or_hardfork_error(hardfork, &load.output().unwrap());
@@ -151,19 +145,18 @@ fn generated_replay_works_on_every_hardfork_or_names_the_one_it_needs() {
 
 #[test]
 fn fork_continues_the_slots_and_the_blob_limits_of_its_upstream() {
-    let upstream = HardforkTestNode::start("dev", Hardfork::Amsterdam);
-    upstream.client.call("anvil_mine", json!([5]));
+    let upstream = start_node("dev", Hardfork::Amsterdam);
+    upstream.call("anvil_mine", json!([5]));
     let url = format!("http://127.0.0.1:{}", upstream.port);
     for flags in [&["dev"][..], &["anvil", "--no-storage-caching"]] {
-        let fork = HardforkTestNode::start_with_flags(&[flags, &["--fork-url", &url]].concat());
+        let fork = start_node_with_flags(&[flags, &["--fork-url", &url]].concat());
         for expected in [5_u64, 6] {
             // Returns the result of SLOTNUM.
-            let slot =
-                fork.client.call("eth_call", json!([{ "data": "0x4b5f5260205ff3" }, "latest"]));
+            let slot = fork.call("eth_call", json!([{ "data": "0x4b5f5260205ff3" }, "latest"]));
             assert_eq!(U256::deserialize(slot).unwrap(), U256::from(expected), "{}", fork.name);
-            fork.client.call("evm_mine", json!([]));
+            fork.call("evm_mine", json!([]));
         }
-        let config = fork.client.call("eth_config", json!([]));
+        let config = fork.call("eth_config", json!([]));
         assert_eq!(config["current"]["blobSchedule"]["max"], 21, "{}", fork.name);
     }
 }

@@ -18,6 +18,7 @@ mod readiness_probes;
 mod replay;
 mod rpc_errors;
 mod signers;
+mod test_node;
 mod tidy;
 mod tracers;
 mod tutorial;

@@ -7,51 +7,43 @@ mod frames;
 mod generator;
 mod state_tests;
 
-use crate::cluster::harness::blockraft_command;
+use crate::{cluster::harness::blockraft_command, test_node::TestNode};
 use alloy_genesis::{Genesis, GenesisAccount};
 use alloy_primitives::Address;
 use blockraft_primitives::{ClusterGenesis, Hardfork, fixture_network_config};
-use blockraft_test_support::{NodeProcess, RpcClient, reserve_ports};
+use blockraft_test_support::{NodeProcess, reserve_ports};
 use rand::{SeedableRng, rngs::SmallRng};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, env, fs};
-use tempfile::TempDir;
 
 /// The chain id of the public state tests.
 const CHAIN_ID: u64 = 1;
 
-/// A development node that runs one hardfork from block 0 on, and mines on request.
-struct TracedNode {
-    hardfork: Hardfork,
-    client: RpcClient,
-    _process: NodeProcess,
-    _folder: TempDir,
+/// Starts a development node that runs one hardfork from block 0 on, and mines on request. It is
+/// named by the hardfork.
+fn start_node(hardfork: Hardfork, accounts: BTreeMap<Address, GenesisAccount>) -> TestNode {
+    let built_in = ClusterGenesis::from_json(include_str!("../../../../genesis/dev.json"));
+    let mut genesis = Genesis {
+        config: fixture_network_config(hardfork.name(), CHAIN_ID).unwrap(),
+        gas_limit: 1_000_000_000,
+        ..built_in.unwrap().to_genesis()
+    };
+    genesis.alloc.extend(accounts);
+    let options = json!({ "gasless": true, "shards": 1 });
+    genesis.config.extra_fields.insert("blockraft".to_owned(), options);
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("genesis.json");
+    fs::write(&file, serde_json::to_vec(&genesis).unwrap()).unwrap();
+    let port = reserve_ports(1);
+    let mut command =
+        blockraft_command(&["dev", "--silent", "--port", &port.to_string(), "--genesis"]);
+    command.arg(file).arg("--datadir").arg(folder.path().join("data"));
+    let node = TestNode::wait_for_rpc(NodeProcess::spawn(&mut command), port);
+    node.call("evm_setAutomine", json!([false]));
+    node.with_name(hardfork.to_string()).with_folder(folder)
 }
 
-impl TracedNode {
-    fn start(hardfork: Hardfork, accounts: BTreeMap<Address, GenesisAccount>) -> Self {
-        let built_in = ClusterGenesis::from_json(include_str!("../../../../genesis/dev.json"));
-        let mut genesis = Genesis {
-            config: fixture_network_config(hardfork.name(), CHAIN_ID).unwrap(),
-            gas_limit: 1_000_000_000,
-            ..built_in.unwrap().to_genesis()
-        };
-        genesis.alloc.extend(accounts);
-        let options = json!({ "gasless": true, "shards": 1 });
-        genesis.config.extra_fields.insert("blockraft".to_owned(), options);
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("genesis.json");
-        fs::write(&file, serde_json::to_vec(&genesis).unwrap()).unwrap();
-        let port = reserve_ports(1);
-        let mut command =
-            blockraft_command(&["dev", "--silent", "--port", &port.to_string(), "--genesis"]);
-        command.arg(file).arg("--datadir").arg(folder.path().join("data"));
-        let mut process = NodeProcess::spawn(&mut command);
-        let client = process.wait_for_rpc(port);
-        client.call("evm_setAutomine", json!([false]));
-        Self { hardfork, client, _process: process, _folder: folder }
-    }
-
+impl TestNode {
     /// Sends calls in JSON-RPC batches, and returns their results. Every call must succeed.
     fn call_in_batches(
         &self,
@@ -61,10 +53,10 @@ impl TracedNode {
         let requests: Vec<Value> = calls.into_iter().map(request).collect();
         let mut results = Vec::new();
         for requests in requests.chunks(50) {
-            let responses = self.client.post(&json!(requests).to_string()).unwrap();
+            let responses = self.post(&json!(requests).to_string()).unwrap();
             assert_eq!(array_items(&responses).len(), requests.len(), "{responses}");
             for (request, response) in requests.iter().zip(array_items(&responses)) {
-                assert!(response["error"].is_null(), "{}: {request}: {response}", self.hardfork);
+                assert!(response["error"].is_null(), "{}: {request}: {response}", self.name);
                 results.push(response["result"].clone());
             }
         }
@@ -73,8 +65,8 @@ impl TracedNode {
 
     /// Mines a block, and returns it with its transactions.
     fn mine_block(&self) -> Value {
-        self.client.call("evm_mine", json!([]));
-        self.client.call("eth_getBlockByNumber", json!(["latest", true]))
+        self.call("evm_mine", json!([]));
+        self.call("eth_getBlockByNumber", json!(["latest", true]))
     }
 }
 
@@ -95,7 +87,7 @@ fn tracers_agree_on_generated_transactions_on_every_hardfork() {
     let mut rng = seeded_rng();
     for hardfork in Hardfork::all_non_optional() {
         let scenario = generator::generate_scenario(hardfork, &mut rng);
-        let chain = TracedNode::start(hardfork, scenario.accounts);
+        let chain = start_node(hardfork, scenario.accounts);
         let raw = scenario.transactions.iter();
         chain.call_in_batches(raw.map(|raw| ("eth_sendRawTransaction", json!([raw]))));
         let block = chain.mine_block();

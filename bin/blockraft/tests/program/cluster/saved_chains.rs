@@ -10,6 +10,7 @@ use super::{
     harness::{Devnet, blockraft_command, parse_quantity, reserve_ports},
     upgrade::{NEWEST_UNSUPPORTED_RELEASE, release_binary},
 };
+use crate::test_node::TestNode;
 use alloy_primitives::{Address, B256, hex};
 use blockraft_test_support::{NodeProcess, RpcClient, wait_until};
 use serde_json::{Value, json};
@@ -19,32 +20,26 @@ const PAYEE: &str = "0x00000000000000000000000000000000000a11ce";
 const TEST_KEY: &str = "the-key-of-this-devnet";
 const PHRASE: &str = "zoo zoo zoo zoo zoo zoo zoo zoo zoo zoo zoo wrong";
 
-/// A running `anvil`, `dev` or `devnet`.
-struct Chain {
-    process: NodeProcess,
-    port: u16,
-    rpc: RpcClient,
-    banner: Value,
+/// Starts a command line of `anvil`, `dev` or `devnet` in `folder`. Its word `PHRASE` stands for
+/// [`PHRASE`].
+fn start_chain(folder: &Path, line: &str) -> TestNode {
+    let port = reserve_ports(6);
+    let mut line = format!("{line} -o json --port {port}");
+    if line.starts_with("devnet") {
+        line += &format!(" --raft-port {}", port + 3);
+    }
+    let words = line.split(' ').map(|word| if word == "PHRASE" { PHRASE } else { word });
+    let mut command = blockraft_command(&words.collect::<Vec<_>>());
+    let process = NodeProcess::spawn_graceful(command.current_dir(folder));
+    let mut node = TestNode::wait_for_banner(process, port);
+
+    if line.contains(TEST_KEY) {
+        node.client.rpc = node.with_path(TEST_KEY);
+    }
+    node
 }
 
-impl Chain {
-    /// Starts a command line in `folder`. Its word `PHRASE` stands for [`PHRASE`].
-    fn start(folder: &Path, line: &str) -> Self {
-        let port = reserve_ports(6);
-        let mut line = format!("{line} -o json --port {port}");
-        if line.starts_with("devnet") {
-            line += &format!(" --raft-port {}", port + 3);
-        }
-        let words = line.split(' ').map(|word| if word == "PHRASE" { PHRASE } else { word });
-        let mut command = blockraft_command(&words.collect::<Vec<_>>());
-        let mut process = NodeProcess::spawn_graceful(command.current_dir(folder));
-        let banner = process.wait_for_banner().unwrap();
-
-        let rpc = RpcClient::localhost(port);
-        let rpc = if line.contains(TEST_KEY) { rpc.with_path(TEST_KEY) } else { rpc };
-        Self { process, port, rpc, banner }
-    }
-
+impl TestNode {
     /// Pays 1 wei to [`PAYEE`], and returns the transaction's hash.
     fn pay(&self) -> Value {
         let from = &self.rpc.call("eth_accounts", json!([]))[0];
@@ -88,16 +83,8 @@ impl Chain {
         }
     }
 
-    fn block(&self, tag: &str) -> Value {
-        self.rpc.call("eth_getBlockByNumber", json!([tag, false]))
-    }
-
     fn load(&self, state: &Value) {
         self.rpc.call("anvil_loadState", json!([hex::encode_prefixed(state.to_string())]));
-    }
-
-    fn stop(mut self) {
-        assert!(self.process.stop("INT").success());
     }
 }
 
@@ -111,7 +98,7 @@ fn run(folder: &Path, line: &str) -> Result<String, String> {
 /// Writes `state.json` with only anvil's keys and three payments. Returns their hashes, and the
 /// parameters of `anvil_loadState`.
 fn write_anvil_state(folder: &Path) -> ([Value; 3], Value) {
-    let source = Chain::start(folder, "anvil --timestamp 1700000000 --dump-state state.json");
+    let source = start_chain(folder, "anvil --timestamp 1700000000 --dump-state state.json");
     let hashes = [(); 3].map(|()| source.pay());
     source.stop();
 
@@ -125,7 +112,7 @@ fn write_anvil_state(folder: &Path) -> ([Value; 3], Value) {
 fn loaded_blocks_never_show_a_false_state_through_dumps_and_unwinds() {
     let dir = tempfile::tempdir().unwrap();
     let (hashes, dump) = write_anvil_state(dir.path());
-    let start = || Chain::start(dir.path(), "anvil --state state.json");
+    let start = || start_chain(dir.path(), "anvil --state state.json");
     start().stop();
     let chain = start();
     chain.assert_loaded(&hashes);
@@ -155,12 +142,12 @@ fn state_file_seeds_a_new_chain_and_no_other() {
     let folder = dir.path();
     let (hashes, _) = write_anvil_state(folder);
     let dev = "dev --datadir chain --timestamp now --chain-id 7001";
-    let chain = Chain::start(folder, &format!("{dev} --load-state state.json"));
+    let chain = start_chain(folder, &format!("{dev} --load-state state.json"));
     assert_eq!(chain.rpc.call("eth_chainId", json!([])), "0x1b59");
     let later = chain.pay();
     chain.stop();
 
-    let chain = Chain::start(folder, &format!("{dev} --load-state deleted.json"));
+    let chain = start_chain(folder, &format!("{dev} --load-state deleted.json"));
     chain.assert_loaded(&hashes);
     assert!(chain.has_receipt(&later));
     chain.stop();
@@ -185,7 +172,7 @@ fn unsigned_transactions_keep_their_saved_hashes_through_a_dump_and_seeding() {
     fs::write(file, state.to_string()).unwrap();
 
     for line in ["anvil --state state.json", "dev --datadir chain --load-state state.json"] {
-        let chain = Chain::start(dir.path(), line);
+        let chain = start_chain(dir.path(), line);
         let logs = chain.rpc.call("eth_getLogs", json!([{ "fromBlock": "0x0" }]));
         assert_eq!([0, 1, 2].map(|index| logs[index]["transactionHash"].clone()), hashes);
         chain.assert_loaded(&hashes);
@@ -207,7 +194,7 @@ fn last_loaded_block_has_the_accounts_despite_interval_mining() {
     }
     let dump = json!([hex::encode_prefixed(state.to_string())]);
 
-    let chain = Chain::start(dir.path(), "dev --datadir chain -b 0.1");
+    let chain = start_chain(dir.path(), "dev --datadir chain -b 0.1");
     chain.rpc.call("anvil_loadState", dump);
     assert_eq!(chain.rpc.call("eth_getBalance", json!([PAYEE, "0x64"])), "0x3");
 }
@@ -236,7 +223,7 @@ async fn blocks_are_loaded_only_once_every_member_can_record_them() {
 fn devnet_reports_the_history_that_a_load_drops() {
     let dir = tempfile::tempdir().unwrap();
     let (hashes, dump) = write_anvil_state(dir.path());
-    let net = Chain::start(dir.path(), "devnet --nodes 1 -b 0 --datadir net --timestamp now");
+    let net = start_chain(dir.path(), "devnet --nodes 1 -b 0 --datadir net --timestamp now");
     net.rpc.call("anvil_mine", json!([1]));
     net.rpc.call("anvil_loadState", dump);
 
@@ -259,7 +246,7 @@ fn each_generation_of_a_backup_starts_a_devnet_beside_its_original() {
     }
     let secrets = format!("--test-key {TEST_KEY} --mnemonic PHRASE");
     let flags = "--nodes 2 --accounts 3 -b 0 --artifacts built --load-state state.json";
-    let net = Chain::start(folder, &format!("devnet --datadir net {flags} {secrets}"));
+    let net = start_chain(folder, &format!("devnet --datadir net {flags} {secrets}"));
     assert!(net.process.stderr().contains("public test accounts hold funds"));
     run(folder, &format!("artifacts uploaded -r http://127.0.0.1:{}/{TEST_KEY}", net.port))
         .unwrap();
@@ -284,7 +271,7 @@ fn each_generation_of_a_backup_starts_a_devnet_beside_its_original() {
         assert!([TEST_KEY, PHRASE, &key[2..]].iter().all(|secret| !content.contains(secret)));
     }
 
-    let copy = Chain::start(folder, &format!("devnet --datadir copy --restore backup {secrets}"));
+    let copy = start_chain(folder, &format!("devnet --datadir copy --restore backup {secrets}"));
     copy.assert_loaded(&hashes);
     assert!(!copy.has_receipt(&reverted) && !copy.process.stderr().contains("the original"));
     assert_eq!(copy.banner["nodes"].as_array().unwrap().len(), 2);
@@ -299,7 +286,7 @@ fn each_generation_of_a_backup_starts_a_devnet_beside_its_original() {
     assert!(save("copy").unwrap_err().contains("does not continue"));
 
     let earlier = earlier.as_str().unwrap();
-    let old = Chain::start(folder, &format!("devnet --datadir old --nodes 1 --restore {earlier}"));
+    let old = start_chain(folder, &format!("devnet --datadir old --nodes 1 --restore {earlier}"));
     assert!(old.has_receipt(&reverted));
     let warnings = old.process.stderr();
     assert!(warnings.contains("--mnemonic") && warnings.contains("--test-key"), "{warnings}");
@@ -311,7 +298,7 @@ fn incremental_backup_follows_every_unwind_but_not_a_recreated_chain() {
     let folder = dir.path();
     let save =
         |datadir| run(folder, &format!("snapshot save backup --incremental --datadir {datadir}"));
-    let chain = Chain::start(folder, "dev --datadir first");
+    let chain = start_chain(folder, "dev --datadir first");
     for (method, params) in [
         ("anvil_reset", json!([])),
         ("anvil_rollback", json!([1])),
@@ -325,7 +312,7 @@ fn incremental_backup_follows_every_unwind_but_not_a_recreated_chain() {
         run(folder, &format!("snapshot verify {kept}")).unwrap();
     }
 
-    let other = Chain::start(folder, "dev --datadir second");
+    let other = start_chain(folder, "dev --datadir second");
     other.pay();
     other.rpc.call("anvil_mine", json!([100]));
     other.rpc.call("anvil_rollback", json!([1]));

@@ -1,6 +1,9 @@
 //! Tests a fork's state and blocks, and the data that it serves from the upstream.
 
-use super::harness::{ALICE, BOB, DevNode, ProxiedUpstream, STORE_CODE, hex_quantity};
+use super::harness::{
+    ALICE, BOB, ProxiedUpstream, STORE_CODE, hex_quantity, start_node, try_start_node,
+};
+use crate::test_node::TestNode;
 use serde_json::{Value, json};
 
 /// Bytecode that writes 7 into slot 1 if it is called with input, and self-destructs otherwise.
@@ -17,7 +20,7 @@ fn fork_and_upstream_execute_the_same_transactions_identically() {
     let fork = upstream.start_fork("--hardfork shanghai");
     let snapshot = fork.call("evm_snapshot", json!([]));
 
-    let run = |node: &DevNode| {
+    let run = |node: &TestNode| {
         let receipts = [
             node.write_slot(&store, 1, 0),
             node.write_slot(&store, 2, 21),
@@ -178,7 +181,7 @@ fn reset_changes_the_fork_target_or_disables_forking() {
     let upstream = ProxiedUpstream::start("anvil --chain-id 77");
     let store = upstream.node.deploy(STORE_CODE);
     [1, 2].into_iter().for_each(|value| drop(upstream.node.write_slot(&store, 1, value)));
-    let node = DevNode::start(&upstream.folder, "anvil");
+    let node = start_node(&upstream.folder, "anvil");
     let state =
         || (node.head_number(), node.call("eth_chainId", json!([])), node.read_slot(&store, 1));
     node.call(
@@ -236,7 +239,7 @@ fn persistent_fork_keeps_working_while_its_upstream_is_down() {
     let store = upstream.node.deploy(STORE_CODE);
     [1, 2].into_iter().for_each(|slot| drop(upstream.node.write_slot(&store, slot, 7)));
     let command_line = format!("dev --datadir data --retries 0 --fork-url {}", upstream.url);
-    let fork = DevNode::start(&upstream.folder, &command_line);
+    let fork = start_node(&upstream.folder, &command_line);
     // A read does not wait until its base value is in the Raft log, but the next block does.
     assert_eq!(fork.read_slot(&store, 2), 7);
     let receipt = fork.write_slot(&store, 1, 0);
@@ -244,10 +247,9 @@ fn persistent_fork_keeps_working_while_its_upstream_is_down() {
 
     upstream.node.call("evm_mine", json!([]));
     upstream.proxy.lock().refusal_status = Some(|_| Some(503));
-    let other =
-        DevNode::try_start(&upstream.folder, &format!("{command_line} --fork-block-number 1"));
+    let other = try_start_node(&upstream.folder, &format!("{command_line} --fork-block-number 1"));
     assert!(other.err().unwrap().contains("at block 3, not 1"));
-    let fork = DevNode::start(&upstream.folder, &command_line);
+    let fork = start_node(&upstream.folder, &command_line);
     assert_eq!(
         fork.call("eth_getTransactionReceipt", json!([receipt["transactionHash"]])),
         receipt
@@ -313,6 +315,6 @@ fn saved_state_pins_its_fork_block_and_is_rejected_by_a_different_fork() {
     assert_eq!(upstream.take_requests(), [[""; 0]; 0], "the state has what its fork had read");
     let refusal = upstream.start_fork("").try_call("anvil_loadState", json!([state])).unwrap_err();
     assert!(refusal.contains("at block 2 (") && refusal.contains("at block 3 ("), "{refusal}");
-    let without_url = DevNode::try_start(&upstream.folder, "anvil --load-state state");
+    let without_url = try_start_node(&upstream.folder, "anvil --load-state state");
     assert!(without_url.err().unwrap().contains("give --fork-url"));
 }

@@ -1,11 +1,14 @@
 //! Tests forks that run on several members, which share their base values through the Raft log.
 
 use super::harness::{
-    ALICE, BOB, DevNode, NodeClient, PROVIDER_KEY, ProxiedUpstream, STORE_CODE, hex_quantity,
-    wait_until,
+    ALICE, BOB, PROVIDER_KEY, ProxiedUpstream, STORE_CODE, hex_quantity, start_node,
+    try_start_node, wait_until,
 };
-use crate::cluster::harness::{
-    Devnet, blockraft_command, parse_quantity, reserve_ports, run_on_datadir, send_signal,
+use crate::{
+    cluster::harness::{
+        Devnet, blockraft_command, parse_quantity, reserve_ports, run_on_datadir, send_signal,
+    },
+    test_node::NodeClient,
 };
 use blockraft_test_support::NodeProcess;
 use serde_json::{Value, json};
@@ -302,14 +305,14 @@ fn genesis_file_reproduces_a_forked_chain_on_any_node() {
     assert!(!contains_provider_key(&upstream.folder.path().join("fork.json")));
     upstream.node.write_slot(&store, 1, 8);
 
-    let without_url = DevNode::try_start(&upstream.folder, "dev --genesis fork.json");
+    let without_url = try_start_node(&upstream.folder, "dev --genesis fork.json");
     assert!(
         without_url
             .err()
             .unwrap()
             .contains("holds a fork of chain 31337 at block 2: give --fork-url")
     );
-    let fork = DevNode::start(
+    let fork = start_node(
         &upstream.folder,
         &format!("dev --genesis fork.json --fork-url {}", upstream.url),
     );

@@ -1,15 +1,17 @@
 //! Starts development nodes, and an HTTP proxy that records and refuses requests to such a node and
 //! rewrites its responses.
 
-use crate::cluster::harness::{blockraft_command, reserve_ports};
+use crate::{
+    cluster::harness::{blockraft_command, reserve_ports},
+    test_node::{NodeClient, TestNode},
+};
 use alloy_primitives::{B256, U256};
-use blockraft_test_support::{NodeProcess, RpcClient};
+use blockraft_test_support::NodeProcess;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::{
     io::{BufRead, BufReader, Read, Write},
     net::{TcpListener, TcpStream},
-    ops::Deref,
     sync::Arc,
     thread,
 };
@@ -29,80 +31,34 @@ const SUM_INIT_CODE: &str = "60c85b600181556001900380600257506019806019600039600
 /// Runtime code of the sum contract. It returns the sum of slots 1 to 200.
 const SUM_RUNTIME_CODE: &str = "600060c85b80548201915060019003806004575060005260206000f3";
 
-/// A development node's process with its RPC client. The process is killed on drop.
-pub(super) struct DevNode {
-    client: NodeClient,
-    process: NodeProcess,
+/// Starts `blockraft` with the arguments in `command_line`, using `folder` as working and home
+/// directory. Returns the process's full output as the error if it fails to start. The process is
+/// killed on drop.
+pub(super) fn try_start_node(folder: &TempDir, command_line: &str) -> Result<TestNode, String> {
+    let port = reserve_ports(1);
+    let mut command = blockraft_command(&command_line.split_whitespace().collect::<Vec<_>>());
+    command
+        .args(["--port", &port.to_string()])
+        .current_dir(folder)
+        .env("HOME", folder.path())
+        .env("TMPDIR", folder.path());
+    let mut process = NodeProcess::spawn(&mut command);
+    process.wait_until(|node| {
+        ["Listening on", "Watch it"].iter().find_map(|words| node.stdout().find(words))
+    })?;
+    Ok(TestNode::new(process, port))
 }
 
-impl DevNode {
-    /// Starts `blockraft` with the arguments in `command_line`, using `folder` as working
-    /// and home directory. Returns the process's full output as the error if it fails to start.
-    pub(super) fn try_start(folder: &TempDir, command_line: &str) -> Result<Self, String> {
-        let port = reserve_ports(1);
-        let mut command = blockraft_command(&command_line.split_whitespace().collect::<Vec<_>>());
-        command
-            .args(["--port", &port.to_string()])
-            .current_dir(folder)
-            .env("HOME", folder.path())
-            .env("TMPDIR", folder.path());
-        let mut process = NodeProcess::spawn(&mut command);
-        process.wait_until(|node| {
-            ["Listening on", "Watch it"].iter().find_map(|words| node.stdout().find(words))
-        })?;
-        Ok(Self { client: NodeClient::new(port), process })
-    }
-
-    pub(super) fn start(folder: &TempDir, command_line: &str) -> Self {
-        Self::try_start(folder, command_line)
-            .unwrap_or_else(|output| panic!("{command_line}: {output}"))
-    }
-
-    pub(super) fn output(&self) -> String {
-        self.process.output()
-    }
-}
-
-impl Deref for DevNode {
-    type Target = NodeClient;
-
-    fn deref(&self) -> &NodeClient {
-        &self.client
-    }
-}
-
-/// An RPC client of a local node, with helpers for transactions and storage slots.
-#[derive(Clone)]
-pub(super) struct NodeClient {
-    pub(super) port: u16,
-    pub(super) rpc: RpcClient,
-}
-
-impl Deref for NodeClient {
-    type Target = RpcClient;
-
-    fn deref(&self) -> &RpcClient {
-        &self.rpc
-    }
+pub(super) fn start_node(folder: &TempDir, command_line: &str) -> TestNode {
+    try_start_node(folder, command_line).unwrap_or_else(|output| panic!("{command_line}: {output}"))
 }
 
 impl NodeClient {
-    pub(super) fn new(port: u16) -> Self {
-        Self { port, rpc: RpcClient::localhost(port) }
-    }
-
-    pub(super) fn head_number(&self) -> u64 {
-        crate::cluster::harness::parse_quantity(&self.call("eth_blockNumber", json!([])))
-    }
-
     /// Sends a transaction from Alice, and waits for its receipt.
     pub(super) fn transact(&self, mut tx: Value) -> Value {
         tx["from"] = json!(ALICE);
         tx["gas"] = json!("0x989680");
-        let hash = self.call("eth_sendTransaction", json!([tx]));
-        wait_until("a receipt", || {
-            Some(self.call("eth_getTransactionReceipt", json!([hash]))).filter(Value::is_object)
-        })
+        self.wait_for_receipt(&self.call("eth_sendTransaction", json!([tx])))
     }
 
     /// Deploys a contract with this runtime code, and returns its address.
@@ -154,7 +110,7 @@ pub(super) struct ProxyState {
 
 /// A development node behind a fault-injecting proxy, for use as the upstream of a fork.
 pub(super) struct ProxiedUpstream {
-    pub(super) node: DevNode,
+    pub(super) node: TestNode,
     pub(super) proxy: Arc<Mutex<ProxyState>>,
     pub(super) url: String,
     pub(super) folder: TempDir,
@@ -163,7 +119,7 @@ pub(super) struct ProxiedUpstream {
 impl ProxiedUpstream {
     pub(super) fn start(command_line: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let node = DevNode::start(&folder, command_line);
+        let node = start_node(&folder, command_line);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/{PROVIDER_KEY}", listener.local_addr().unwrap());
         let proxy = Arc::<Mutex<ProxyState>>::default();
@@ -179,8 +135,8 @@ impl ProxiedUpstream {
     }
 
     /// Starts `blockraft anvil` as a fork of this upstream, with additional flags.
-    pub(super) fn start_fork(&self, flags: &str) -> DevNode {
-        DevNode::start(
+    pub(super) fn start_fork(&self, flags: &str) -> TestNode {
+        start_node(
             &self.folder,
             &format!(
                 "anvil --fork-url {} --fork-retry-backoff 1 --no-rate-limit {flags}",

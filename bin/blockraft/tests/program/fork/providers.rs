@@ -1,8 +1,10 @@
 //! Tests forks with redirects, proxies, fallback URLs and endpoints of a different chain.
 //! `tests/clients/providers` tests providers with random limits and errors.
 
-use super::harness::{ALICE, BOB, DevNode, PROVIDER_KEY, ProxiedUpstream, STORE_CODE, wait_until};
-use crate::cluster::harness::blockraft_command;
+use super::harness::{
+    ALICE, BOB, PROVIDER_KEY, ProxiedUpstream, STORE_CODE, start_node, try_start_node, wait_until,
+};
+use crate::{cluster::harness::blockraft_command, test_node::TestNode};
 use serde_json::{Value, json};
 use std::{
     ffi::OsStr,
@@ -135,7 +137,7 @@ pub(crate) fn failed_fork_stderr(address: &str, env_name: &str, env_value: &OsSt
 fn fallback_url_serves_requests_after_any_primary_failure() {
     let upstream = ProxiedUpstream::start("anvil --ipc node.ipc");
     let sum = upstream.node.deploy_sum_contract();
-    let total = |fork: DevNode| fork.call("eth_call", json!([{ "to": sum }, "latest"]));
+    let total = |fork: TestNode| fork.call("eth_call", json!([{ "to": sum }, "latest"]));
     upstream.proxy.lock().response_rewriter = Some(Box::new(|call, response| {
         if call["method"] == "eth_getStorageAt" {
             response["error"] = json!({ "code": -32000, "message": "missing trie node 00ff" });
@@ -158,13 +160,13 @@ fn endpoint_of_a_different_chain_is_never_used() {
     });
     let line =
         |url: &str| format!("dev --datadir data --retries 0 --fork-state-by-number -f {url}");
-    drop(DevNode::start(&original.folder, &line(&original.url)));
-    let refusal = DevNode::try_start(&original.folder, &line(&other.url)).err().unwrap();
+    drop(start_node(&original.folder, &line(&original.url)));
+    let refusal = try_start_node(&original.folder, &line(&other.url)).err().unwrap();
     assert!(refusal.contains("has another block 2"), "{refusal}");
 
     // The endpoint is down when the fork starts, so it is checked before its first use.
     other.proxy.lock().refusal_status = Some(|_| Some(503));
-    let fork = DevNode::start(&original.folder, &line(&other.url));
+    let fork = start_node(&original.folder, &line(&other.url));
     other.proxy.lock().refusal_status = None;
     for (method, params) in [
         ("eth_getStorageAt", json!([stores[0], "0x1", "latest"])),
@@ -173,18 +175,17 @@ fn endpoint_of_a_different_chain_is_never_used() {
         assert!(fork.try_call(method, params).unwrap_err().contains("has another block 2"));
     }
     drop(fork);
-    assert_eq!(DevNode::start(&original.folder, &line(&original.url)).read_slot(&stores[0], 1), 11);
+    assert_eq!(start_node(&original.folder, &line(&original.url)).read_slot(&stores[0], 1), 11);
 }
 
 #[test]
 fn forked_chain_serves_local_accounts_and_fee_history_without_upstream_requests() {
     let upstream = ProxiedUpstream::start("anvil");
     upstream.node.call("anvil_mine", json!([3]));
-    let first =
-        DevNode::start(&upstream.folder, &format!("dev --datadir data -f {}", upstream.url));
+    let first = start_node(&upstream.folder, &format!("dev --datadir data -f {}", upstream.url));
     first.call("evm_mine", json!([]));
     drop(first);
-    let fork = DevNode::start(&upstream.folder, "dev --datadir data");
+    let fork = start_node(&upstream.folder, "dev --datadir data");
     assert_eq!(fork.call("eth_feeHistory", json!(["0xa", "latest", [20]]))["oldestBlock"], "0x3");
     let snapshot = fork.call("evm_snapshot", json!([]));
     let receipt = fork.transact(json!({ "to": BOB, "value": "0x1" }));
@@ -248,7 +249,7 @@ fn forked_chain_resolves_its_base_block_again_on_reset_or_restart_after_a_reorg(
         upstream.node.call("anvil_rollback", json!([1]));
         upstream.node.write_slot(&store, 1, value);
     };
-    let is_orphaned = |fork: &DevNode| {
+    let is_orphaned = |fork: &TestNode| {
         let read = fork.try_call("eth_getStorageAt", json!([store, "0x2", "latest"]));
         read.is_err_and(|error| error.contains("reorganised"))
     };

@@ -1,6 +1,7 @@
 //! Tests that batching, prefetching and caching minimise a fork's upstream requests.
 
-use super::harness::{BOB, DevNode, ProxiedUpstream, STORE_CODE, replace_with_method_not_found};
+use super::harness::{BOB, ProxiedUpstream, STORE_CODE, replace_with_method_not_found, start_node};
+use crate::test_node::TestNode;
 use alloy_eips::eip2935::HISTORY_STORAGE_ADDRESS;
 use serde_json::json;
 use std::{fs, thread};
@@ -39,7 +40,7 @@ fn fork_startup_prefetches_system_state_and_accounts_in_one_request() {
 fn cached_restart_and_idle_fork_make_no_upstream_requests() {
     let upstream = ProxiedUpstream::start("anvil");
     let sum = upstream.node.deploy_sum_contract();
-    let run = |fork: DevNode| {
+    let run = |fork: TestNode| {
         fork.call("anvil_mine", json!([3]));
         let block = fork.call("eth_getBlockByNumber", json!(["0x0", true]));
         (fork.transact(json!({ "to": sum }))["gasUsed"].take(), block, fork)
@@ -49,8 +50,7 @@ fn cached_restart_and_idle_fork_make_no_upstream_requests() {
     first.call("anvil_mine", json!([200, 12]));
     drop(first);
     let second = run(upstream.start_fork("--fork-block-number 1"));
-    let offline =
-        run(DevNode::start(&upstream.folder, "anvil -f http://127.0.0.1:1@1 --fork-offline"));
+    let offline = run(start_node(&upstream.folder, "anvil -f http://127.0.0.1:1@1 --fork-offline"));
     assert_eq!(
         [(second.0, second.1), (offline.0, offline.1)],
         [(gas.clone(), block.clone()), (gas, block)]
@@ -91,7 +91,7 @@ fn forking_works_with_basic_http_and_websocket_endpoints() {
     }));
     let http_fork = upstream.start_fork("");
     upstream.take_requests();
-    let websocket_fork = DevNode::start(
+    let websocket_fork = start_node(
         &upstream.folder,
         &format!("anvil --no-storage-caching -f ws://127.0.0.1:{}", upstream.node.port),
     );
@@ -109,7 +109,7 @@ fn forecasts_do_not_fetch_the_slots_that_system_calls_overwrite() {
     let store = upstream.node.deploy(STORE_CODE);
     let dev = format!("dev --no-storage-caching --fork-url {}", upstream.url);
 
-    for fork in [upstream.start_fork(""), DevNode::start(&upstream.folder, &dev)] {
+    for fork in [upstream.start_fork(""), start_node(&upstream.folder, &dev)] {
         let write = json!({ "from": BOB, "to": store, "data": format!("0x{:064x}{:064x}", 1, 1) });
         fork.call("eth_call", json!([write, "latest"]));
         upstream.take_requests();

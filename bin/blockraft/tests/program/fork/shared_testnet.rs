@@ -2,8 +2,10 @@
 //! block explorers.
 
 use super::harness::{
-    ALICE, BOB, DevNode, ProxiedUpstream, STORE_CODE, hex_quantity, replace_with_method_not_found,
+    ALICE, BOB, ProxiedUpstream, STORE_CODE, hex_quantity, replace_with_method_not_found,
+    start_node,
 };
+use crate::test_node::TestNode;
 use alloy_primitives::B256;
 use serde_json::{Value, json};
 use std::fs;
@@ -19,10 +21,11 @@ fn persistent_fork_keeps_its_new_fork_block_after_a_reset() {
     [1, 2, 3].into_iter().for_each(|value| drop(upstream.node.write_slot(&store, 1, value)));
     let command_line =
         format!("dev --datadir data --chain-id 77 --retries 0 -f {}@3", upstream.url);
-    let fork = DevNode::start(&upstream.folder, &command_line);
-    let state =
-        |fork: &DevNode| (fork.head_number(), fork.read_slot(&store, 1), fork.read_slot(&store, 2));
-    let reset = |fork: &DevNode, forking: Value| {
+    let fork = start_node(&upstream.folder, &command_line);
+    let state = |fork: &TestNode| {
+        (fork.head_number(), fork.read_slot(&store, 1), fork.read_slot(&store, 2))
+    };
+    let reset = |fork: &TestNode, forking: Value| {
         fork.try_call("anvil_reset", json!([{ "forking": forking }]))
     };
     fork.write_slot(&store, 2, 9);
@@ -52,7 +55,7 @@ fn persistent_fork_keeps_its_new_fork_block_after_a_reset() {
     fs::write(&genesis, original_genesis).unwrap();
     upstream.proxy.lock().refusal_status = Some(|_| Some(503));
     for command_line in [command_line.as_str(), "dev --datadir data"] {
-        let fork = DevNode::start(&upstream.folder, command_line);
+        let fork = start_node(&upstream.folder, command_line);
         assert_eq!((state(&fork), fork.call("eth_chainId", json!([]))), ((5, 3, 8), json!("0x4d")));
     }
 }
@@ -71,7 +74,7 @@ fn tenderly_methods_return_compatible_results() {
     let upstream = ProxiedUpstream::start("anvil");
     let token = upstream.node.deploy(TOKEN_CODE);
     let store = upstream.node.deploy(STORE_CODE);
-    let fork = DevNode::start(&upstream.folder, &format!("dev -f {}", upstream.url));
+    let fork = start_node(&upstream.folder, &format!("dev -f {}", upstream.url));
     let change = |method: &str, params: Value| {
         let hash = fork.call(&format!("tenderly_{method}"), params);
         assert_eq!(fork.call("eth_getTransactionReceipt", json!([hash]))["status"], "0x1");
@@ -172,7 +175,7 @@ fn explorer_methods_serve_blocks_before_the_fork_block() {
 #[test]
 fn address_search_continues_before_the_fork_block() {
     let upstream = ProxiedUpstream::start("anvil");
-    let send = |node: &DevNode| node.transact(json!({ "to": BOB }));
+    let send = |node: &TestNode| node.transact(json!({ "to": BOB }));
     (0..3).for_each(|_| drop(send(&upstream.node)));
     let fork = upstream.start_fork("");
     // The upstream's later blocks are not part of the fork.
@@ -239,11 +242,11 @@ fn loading_anvil_state_into_a_persistent_fork_imports_its_receipts() {
     let anvil_fork = upstream.start_fork("");
     let receipt = anvil_fork.write_slot(&store, 1, 7);
     let command_line = format!("dev --datadir data -f {}", upstream.url);
-    let mut fork = DevNode::start(&upstream.folder, &command_line);
+    let mut fork = start_node(&upstream.folder, &command_line);
     fork.call("anvil_loadState", json!([anvil_fork.call("anvil_dumpState", json!([]))]));
     fork.write_slot(&store, 2, 8);
     drop(fork);
-    fork = DevNode::start(&upstream.folder, &command_line);
+    fork = start_node(&upstream.folder, &command_line);
     let loaded = fork.call("eth_getTransactionReceipt", json!([receipt["transactionHash"]]));
     for key in ["blockNumber", "gasUsed", "logsBloom"] {
         assert_eq!(loaded[key], receipt[key], "{key}");

@@ -2,8 +2,8 @@
 
 mod guarded_methods;
 
-use super::harness::{ALICE, BOB, DevNode, NodeClient, ProxiedUpstream};
-use crate::cluster::harness::signed_transfer;
+use super::harness::{ALICE, BOB, ProxiedUpstream, start_node};
+use crate::{cluster::harness::signed_transfer, test_node::NodeClient};
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};
 use alloy_eips::Encodable2718;
 use alloy_primitives::{Address, Bytes};
@@ -18,7 +18,7 @@ const ALICE_PRIVATE_KEY: &str =
 #[tokio::test(flavor = "multi_thread")]
 async fn unauthenticated_client_can_read_and_send_signed_transactions() {
     let folder = tempfile::tempdir().unwrap();
-    let unauthenticated = DevNode::start(&folder, &format!("dev --test-key {TEST_KEY}"));
+    let unauthenticated = start_node(&folder, &format!("dev --test-key {TEST_KEY}"));
     let by_path =
         NodeClient { rpc: unauthenticated.with_path(TEST_KEY), port: unauthenticated.port };
     let by_header =
@@ -85,7 +85,7 @@ fn unauthenticated_clients_share_an_upstream_request_budget() {
     let upstream = ProxiedUpstream::start("anvil");
     // The contract reads as many slots as its first input word specifies.
     let reader = upstream.node.deploy("6000355b8054506001900380600357");
-    let unauthenticated = DevNode::start(
+    let unauthenticated = start_node(
         &upstream.folder,
         &format!("dev --test-key {TEST_KEY} --fork-url {}", upstream.url),
     );

@@ -1,6 +1,8 @@
 //! Tests forks whose upstream throttles requests, fails or is unreachable.
 
-use super::harness::{ALICE, BOB, DevNode, PROVIDER_KEY, ProxiedUpstream, STORE_CODE, wait_until};
+use super::harness::{
+    ALICE, BOB, PROVIDER_KEY, ProxiedUpstream, STORE_CODE, try_start_node, wait_until,
+};
 use serde_json::{Value, json};
 use std::{fs, path::Path};
 
@@ -94,7 +96,7 @@ fn failed_fork_startup_reports_the_cause() {
     let upstream = ProxiedUpstream::start("anvil");
     let other = ProxiedUpstream::start("anvil --chain-id 324");
     let refusal = |flags: &str| {
-        DevNode::try_start(&upstream.folder, &format!("anvil --retries 0 {flags}")).err().unwrap()
+        try_start_node(&upstream.folder, &format!("anvil --retries 0 {flags}")).err().unwrap()
     };
     let url = &upstream.url;
     let closed_port = crate::cluster::harness::reserve_ports(1);

@@ -1,9 +1,10 @@
 //! Runs the RPC test cases of `execution-apis` on their test chain. As in their official runner,
 //! everything in a response must match except error messages.
 
-use crate::import::{
-    harness::{all_hardforks_chain, stderr_text},
-    serving_node::ServingNode,
+use super::serving_node::start_dev;
+use crate::{
+    import::harness::{all_hardforks_chain, stderr_text},
+    test_node::TestNode,
 };
 use blockraft_rpc::JwtSecret;
 use blockraft_test_support::{RpcClient, reserve_ports};
@@ -110,7 +111,7 @@ fn has_same_shape(got: &Value, expected: &Value) -> bool {
 }
 
 /// Runs a test case. The error contains the case's name and the first difference.
-fn run_case(server: &ServingNode, case: &RpcTestCase) -> Result<(), String> {
+fn run_case(server: &TestNode, case: &RpcTestCase) -> Result<(), String> {
     for (request, expected) in &case.exchanges {
         let mut got = server.rpc.post(request).unwrap();
         let mut expected = expected.clone();
@@ -165,7 +166,7 @@ fn execution_apis_test_cases_match_exactly() {
     let port = reserve_ports(1);
     let authrpc =
         ["--authrpc.port", &port.to_string(), "--authrpc.jwtsecret", secret_file.to_str().unwrap()];
-    let server = ServingNode::start_dev(&datadir, &authrpc);
+    let server = start_dev(&datadir, &authrpc);
     // Set the head with a forkchoice update, as the official runner does before its first case.
     let text = fs::read_to_string(chain.folder.join("headfcu.json")).unwrap();
     let update: Value = serde_json::from_str(&text).unwrap();

@@ -1,12 +1,13 @@
 //! Tests serving imported chains. An external chain is read-only, while a chain that a cluster
 //! produced is continued.
 
-use crate::import::{
-    harness::{
+use super::serving_node::{start_dev, start_node};
+use crate::{
+    import::harness::{
         all_hardforks_chain, exported_blocks, import_command, last_stdout_line, split_rlp_items,
         stderr_text,
     },
-    serving_node::ServingNode,
+    test_node::TestNode,
 };
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};
 use alloy_eips::eip2718::Encodable2718;
@@ -27,7 +28,7 @@ fn imported_external_chain_is_served_read_only_and_accepts_later_imports() {
 
     let raw =
         "0xf86d8085e8d4a51000825208947dcd17433742f4c0ca53122ab541d0ba67fc27df8609184e72a000801ca0";
-    let check = |server: &ServingNode, head: u64| {
+    let check = |server: &TestNode, head: u64| {
         let head = format!("0x{head:x}");
         assert_eq!(server.call("eth_blockNumber", json!([])), head);
         for tag in ["latest", "safe", "finalized"] {
@@ -36,7 +37,7 @@ fn imported_external_chain_is_served_read_only_and_accepts_later_imports() {
         }
         let chain_id = server.call("eth_chainId", json!([]));
         assert_eq!(chain_id, format!("{:#x}", 3503995874084926u64));
-        let refused = server.call_raw("eth_sendRawTransaction", json!([raw]));
+        let refused = server.call_raw("eth_sendRawTransaction", json!([raw])).unwrap();
         assert_eq!(refused["error"]["code"], -32000, "{refused}");
         let text = refused["error"]["message"].as_str().unwrap();
         assert!(text.contains("in read-only mode"), "{text}");
@@ -57,7 +58,7 @@ fn imported_external_chain_is_served_read_only_and_accepts_later_imports() {
         let balance = |tag: &str| server.call("eth_getBalance", json!([old["miner"], tag]));
         assert_ne!(balance("0x1"), balance("latest"));
     };
-    let server = ServingNode::start_dev(&datadir, &[]);
+    let server = start_dev(&datadir, &[]);
     assert_eq!(server.banner["readOnly"], true);
     assert_eq!(server.banner["accounts"], json!([]));
     check(&server, 36);
@@ -69,8 +70,8 @@ fn imported_external_chain_is_served_read_only_and_accepts_later_imports() {
         "{}",
         stderr_text(&output)
     );
-    check(&ServingNode::start_dev(&datadir, &[]), 54);
-    check(&ServingNode::start_node(&datadir, &[]), 54);
+    check(&start_dev(&datadir, &[]), 54);
+    check(&start_node(&datadir, &[]), 54);
     assert!(exported_blocks(&datadir) == chain.read_rlp(), "serving changed nothing");
 }
 
@@ -95,7 +96,7 @@ fn imported_cluster_chain_resumes_block_production() {
     let genesis = dir.path().join("genesis.json");
     fs::write(&genesis, cluster_genesis(key.address()).to_string()).unwrap();
     let genesis_flag = ["--genesis", genesis.to_str().unwrap()];
-    let send = |server: &ServingNode, nonce: u64| {
+    let send = |server: &TestNode, nonce: u64| {
         let tx = TxEip1559 {
             chain_id: 1337,
             nonce,
@@ -111,7 +112,7 @@ fn imported_cluster_chain_resumes_block_production() {
         assert_eq!(receipt["status"], "0x1");
     };
     let first = dir.path().join("first");
-    let server = ServingNode::start_dev(&first, &genesis_flag);
+    let server = start_dev(&first, &genesis_flag);
     (0..3).for_each(|nonce| send(&server, nonce));
     drop(server);
     let file = dir.path().join("chain.rlp");
@@ -120,7 +121,7 @@ fn imported_cluster_chain_resumes_block_production() {
     let second = dir.path().join("second");
     let output = import_command(&genesis, &file, &second).output().unwrap();
     assert!(last_stdout_line(&output).starts_with("imported 3 blocks"), "{}", stderr_text(&output));
-    let server = ServingNode::start_dev(&second, &[]);
+    let server = start_dev(&second, &[]);
     assert_eq!(server.banner["readOnly"], false);
     send(&server, 3);
     assert_eq!(server.call("eth_blockNumber", json!([])), "0x4");

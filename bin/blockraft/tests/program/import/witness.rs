@@ -1,9 +1,7 @@
 //! Tests execution witnesses on the public test chain that passes through every hardfork.
 
-use crate::import::{
-    harness::{all_hardforks_chain, stderr_text},
-    serving_node::ServingNode,
-};
+use super::serving_node::start_dev;
+use crate::import::harness::{all_hardforks_chain, stderr_text};
 use blockraft_api::ExecutionWitness;
 use blockraft_execution::execute_block;
 use blockraft_storage::Store;
@@ -23,7 +21,7 @@ fn blocks_of_every_hardfork_execute_statelessly_from_their_witnesses() {
         (1..=chain.block_count).map(|n| store.block(n).unwrap().unwrap()).collect();
     drop(store);
 
-    let server = ServingNode::start_dev(&datadir, &[]);
+    let server = start_dev(&datadir, &[]);
     for block in blocks {
         let number = format!("{:#x}", block.number());
         let witness = server.call("debug_executionWitness", json!([number]));
@@ -45,7 +43,7 @@ fn blocks_of_every_hardfork_execute_statelessly_from_their_witnesses() {
     for (number, text) in
         [("0x0", "the genesis block has no execution witness"), ("0x1000", "block not found")]
     {
-        let response = server.call_raw("debug_executionWitness", json!([number]));
+        let response = server.call_raw("debug_executionWitness", json!([number])).unwrap();
         assert_eq!(response["error"]["message"], text);
     }
 }

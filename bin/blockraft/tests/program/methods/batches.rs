@@ -1,7 +1,7 @@
 //! Tests the order of a batch with synchronous sends.
 
-use super::harness::{ALICE, ALICE_KEY, BOB, RunningNode, sign_legacy};
-use crate::cluster::harness::parse_quantity;
+use super::harness::{ALICE, ALICE_KEY, BOB, sign_legacy, start_node};
+use crate::{cluster::harness::parse_quantity, test_node::TestNode};
 use alloy_consensus::TxLegacy;
 use alloy_primitives::TxKind;
 use blockraft_test_support::wait_until;
@@ -14,7 +14,7 @@ const PLAIN_SEND: &str = "eth_sendRawTransaction";
 type Call = (&'static str, Value);
 
 /// Returns a call that sends Alice's payment with this nonce.
-fn send(node: &RunningNode, method: &'static str, nonce: u64) -> Call {
+fn send(node: &TestNode, method: &'static str, nonce: u64) -> Call {
     let tx = TxLegacy {
         chain_id: Some(parse_quantity(&node.call("eth_chainId", json!([])))),
         nonce,
@@ -29,13 +29,13 @@ fn read_nonce() -> Call {
     ("eth_getTransactionCount", json!([ALICE, "latest"]))
 }
 
-fn next_nonce(node: &RunningNode) -> u64 {
+fn next_nonce(node: &TestNode) -> u64 {
     let (method, params) = read_nonce();
     parse_quantity(&node.call(method, params))
 }
 
 /// Sends a batch, and returns its responses, which must be in the order of the calls.
-fn run_batch(node: &RunningNode, calls: &[Call]) -> Vec<Value> {
+fn run_batch(node: &TestNode, calls: &[Call]) -> Vec<Value> {
     let mut batch = Vec::new();
     for (id, (method, params)) in calls.iter().enumerate() {
         batch.push(json!({ "jsonrpc": "2.0", "id": id, "method": method, "params": params }));
@@ -48,7 +48,7 @@ fn run_batch(node: &RunningNode, calls: &[Call]) -> Vec<Value> {
 }
 
 /// Sends three payments in every order, with and without reads between them.
-fn check_every_order(node: &RunningNode, name: &str) {
+fn check_every_order(node: &TestNode, name: &str) {
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
         for (lowest_method, read_count) in [(SYNC_SEND, 0), (SYNC_SEND, 2), (PLAIN_SEND, 1)] {
             let case = format!("{name}, {order:?}, {lowest_method}, {read_count} reads");
@@ -89,14 +89,14 @@ fn check_every_order(node: &RunningNode, name: &str) {
 fn batch_of_synchronous_sends_never_waits_for_its_own_nonces() {
     let home = tempfile::tempdir().unwrap();
     for command in ["dev --block-time 0.02", "anvil"] {
-        check_every_order(&RunningNode::start(home.path(), command), command);
+        check_every_order(&start_node(home.path(), command), command);
     }
 
-    let upstream = RunningNode::start(home.path(), "dev --datadir data");
+    let upstream = start_node(home.path(), "dev --datadir data");
     check_every_order(&upstream, "dev");
     let command =
         format!("node --datadir copy --genesis data/genesis.json --follow {}", upstream.url);
-    let follower = RunningNode::start(home.path(), &command);
+    let follower = start_node(home.path(), &command);
     wait_until("the upstream's head", || {
         (follower.head_number() == upstream.head_number()).then_some(())
     });
@@ -106,7 +106,7 @@ fn batch_of_synchronous_sends_never_waits_for_its_own_nonces() {
 #[test]
 fn submission_passes_a_read_only_until_the_gap_is_closed() {
     let home = tempfile::tempdir().unwrap();
-    let node = RunningNode::start(home.path(), "dev --block-time 0.02");
+    let node = start_node(home.path(), "dev --block-time 0.02");
     let [first, second, third] = [0, 1, 2].map(|nonce| send(&node, SYNC_SEND, nonce));
 
     let responses = run_batch(&node, &[second, read_nonce(), first, read_nonce(), third]);
@@ -119,7 +119,7 @@ fn submission_passes_a_read_only_until_the_gap_is_closed() {
 fn submission_never_passes_an_exclusive_call() {
     let home = tempfile::tempdir().unwrap();
     for command in ["dev", "anvil"] {
-        let node = RunningNode::start(home.path(), command);
+        let node = start_node(home.path(), command);
         for exclusive in [
             ("evm_snapshot", json!([])),
             ("eth_sendTransaction", json!([{ "from": BOB, "to": BOB }])),

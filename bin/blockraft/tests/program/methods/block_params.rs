@@ -1,8 +1,11 @@
 //! Tests every method that has a block parameter with numbers, hashes and tags, on every kind of
 //! node.
 
-use super::harness::{ALICE, COUNTER_CODE, RunningNode, assert_no_failures, hex_quantity};
-use crate::cluster::harness::{parse_quantity, run_on_datadir};
+use super::harness::{ALICE, COUNTER_CODE, assert_no_failures, hex_quantity, start_node};
+use crate::{
+    cluster::harness::{parse_quantity, run_on_datadir},
+    test_node::TestNode,
+};
 use alloy_primitives::B256;
 use blockraft_rpc::{BlockParamLocation, DeclaredRpcMethod, ForkRpcRouting};
 use blockraft_rpc_dev::declared_rpc_methods;
@@ -43,7 +46,7 @@ struct PendingOutcomes {
 
 /// A chain whose block 1 deploys a counter. Each later block calls it, so no two are alike.
 struct CounterChain {
-    node: RunningNode,
+    node: TestNode,
     home: TempDir,
     counter: Value,
     /// A signed transaction that calls the counter, from an account that sends nothing else.
@@ -54,8 +57,8 @@ struct CounterChain {
 impl CounterChain {
     fn start(command: &str) -> Self {
         let home = tempfile::tempdir().unwrap();
-        let node = RunningNode::start(home.path(), &format!("{command} --hardfork amsterdam"));
-        let counter = node.deploy(COUNTER_CODE);
+        let node = start_node(home.path(), &format!("{command} --hardfork amsterdam"));
+        let counter = node.deploy_estimated(COUNTER_CODE);
         let request = json!({ "from": node.call("eth_accounts", json!([]))[2], "to": counter, "gas": "0x80000", "gasPrice": hex_quantity(1 << 34) });
         let signed_call = node.call("eth_signTransaction", json!([request]));
         let signed_call = signed_call.get("raw").unwrap_or(&signed_call).clone();
@@ -64,8 +67,8 @@ impl CounterChain {
         chain
     }
 
-    fn increment_counter(&self, node: &RunningNode) {
-        node.transact(&json!({ "to": self.counter, "value": "0x1" }));
+    fn increment_counter(&self, node: &TestNode) {
+        node.send_and_wait(&json!({ "to": self.counter, "value": "0x1" }));
     }
 
     fn methods_with_block_param(&self) -> impl Iterator<Item = DeclaredRpcMethod> {
@@ -136,7 +139,7 @@ impl CounterChain {
     }
 
     /// Calls a method at `block`. For `eth_newFilter`, returns the logs of the new filter.
-    fn query(&self, node: &RunningNode, method: &DeclaredRpcMethod, block: Value) -> RpcOutcome {
+    fn query(&self, node: &TestNode, method: &DeclaredRpcMethod, block: Value) -> RpcOutcome {
         let result = node.try_call(method.name, self.params_at_block(method, block))?;
         if method.name == "eth_newFilter" {
             return node.try_call("eth_getFilterLogs", json!([result]));
@@ -145,7 +148,7 @@ impl CounterChain {
     }
 
     /// Returns the outcome of each method that takes a tag.
-    fn query_all(&self, node: &RunningNode, tag: &str) -> Vec<RpcOutcome> {
+    fn query_all(&self, node: &TestNode, tag: &str) -> Vec<RpcOutcome> {
         let methods = self.methods_with_block_param().filter(takes_block_number);
         methods.map(|method| self.query(node, &method, tag.into())).collect()
     }
@@ -154,7 +157,7 @@ impl CounterChain {
     /// Returns the mismatches.
     fn check_pending(
         &self,
-        node: &RunningNode,
+        node: &TestNode,
         is_exempt: impl Fn(&DeclaredRpcMethod, &RpcOutcome) -> bool,
     ) -> Vec<String> {
         let number = node.head_number() + 1;
@@ -209,7 +212,7 @@ impl CounterChain {
     }
 
     /// Compares `pending` on a follower, whose pool is empty, with `pending` on its idle upstream.
-    fn check_follower_pending(&self, follower: &RunningNode) -> Vec<String> {
+    fn check_follower_pending(&self, follower: &TestNode) -> Vec<String> {
         // Each node takes the time from its own clock.
         let without_times = |outcomes: Vec<RpcOutcome>| -> Vec<RpcOutcome> {
             let strip = |value| without_fields(&value, "timestamp");
@@ -228,8 +231,8 @@ impl CounterChain {
     /// outcome with that of the first identifier on `source`. Returns the mismatches.
     fn compare_block_ids(
         &self,
-        node: &RunningNode,
-        source: &RunningNode,
+        node: &TestNode,
+        source: &TestNode,
         number: u64,
         is_acceptable: impl Fn(&DeclaredRpcMethod, &RpcOutcome, &RpcOutcome) -> bool,
     ) -> Vec<String> {
@@ -349,7 +352,7 @@ fn pending_names_the_next_block_on_a_fork() {
     for (upstream, command) in [("dev --datadir data", "dev --datadir fork"), ("anvil", "anvil")] {
         let chain = CounterChain::start(upstream);
         let command_line = format!("{command} --fork-url {} --fork-block-number 3", chain.node.url);
-        let fork = RunningNode::start(chain.home.path(), &command_line);
+        let fork = start_node(chain.home.path(), &command_line);
         let is_documented = |method: &DeclaredRpcMethod, got: &RpcOutcome| match method
             .declaration
             .fork_route
@@ -379,7 +382,7 @@ fn pending_names_the_next_block_on_a_pruned_node() {
     // Only blocks in a segment are pruned.
     chain.node.process.stop("TERM");
     run_on_datadir(&chain.home.path().join("data"), &["db", "compact"]).unwrap();
-    chain.node = RunningNode::start(chain.home.path(), "dev --datadir data --blocks 2");
+    chain.node = start_node(chain.home.path(), "dev --datadir data --blocks 2");
     wait_until("the first blocks are pruned", || {
         chain.node.call("anvil_mine", json!([20]));
         (parse_quantity(&chain.node.block("earliest")["number"]) > 3).then_some(())
@@ -393,7 +396,7 @@ fn fork_responds_as_its_upstream_up_to_the_forked_block_and_serves_later_ones() 
     for (upstream, command) in [("dev --datadir data", "dev --datadir fork"), ("anvil", "anvil")] {
         let chain = CounterChain::start(upstream);
         let command_line = format!("{command} --fork-url {} --fork-block-number 3", chain.node.url);
-        let fork = RunningNode::start(chain.home.path(), &command_line);
+        let fork = start_node(chain.home.path(), &command_line);
         // Otterscan's results are composed from other methods, and agree in the common fields.
         let agrees = |method: &DeclaredRpcMethod, got: &RpcOutcome, expected: &RpcOutcome| {
             let is_composed =
@@ -446,7 +449,7 @@ fn follower_responds_as_its_upstream_or_reports_what_it_has_pruned() {
             "node --datadir copy --genesis data/genesis.json --follow {} {flags}",
             upstream.url
         );
-        let follower = RunningNode::start(home, &command_line);
+        let follower = start_node(home, &command_line);
         wait_until("the follower has the head", || {
             (follower.head_number() == upstream.head_number()).then_some(())
         });

@@ -1,10 +1,13 @@
 //! Tests that all methods that execute a call agree with each other, and with mining the call.
 
 use super::harness::{
-    ALICE, BOB, COUNTER_CODE, RunningNode, assert_no_failures, hex_quantity, init_code,
-    merge_objects,
+    ALICE, BOB, COUNTER_CODE, assert_no_failures, hex_quantity, init_code, merge_objects,
+    start_node,
 };
-use crate::cluster::harness::{blockraft_command, parse_quantity};
+use crate::{
+    cluster::harness::{blockraft_command, parse_quantity},
+    test_node::TestNode,
+};
 use alloy_eips::eip7702::Authorization;
 use alloy_primitives::{B256, U256};
 use alloy_signer::SignerSync;
@@ -43,7 +46,7 @@ fn call_methods() -> Vec<&'static str> {
 
 /// Runs a call on the pending block. Returns `None` if the method cannot take the overrides.
 fn run_call(
-    node: &RunningNode,
+    node: &TestNode,
     method: &str,
     call: &Value,
     state: &Value,
@@ -108,8 +111,8 @@ fn run_call(
 
 /// Returns the request fields of each test call, with the code that it needs at
 /// [`OVERRIDDEN_ACCOUNT`], if any.
-fn call_scenarios(node: &RunningNode) -> Vec<(Value, Option<&'static str>)> {
-    let counter = node.deploy(COUNTER_CODE);
+fn call_scenarios(node: &TestNode) -> Vec<(Value, Option<&'static str>)> {
+    let counter = node.deploy_estimated(COUNTER_CODE);
     let authority = PrivateKeySigner::from_bytes(&B256::repeat_byte(7)).unwrap();
     let authorization = Authorization {
         chain_id: U256::ZERO,
@@ -148,7 +151,7 @@ fn every_way_to_run_a_call_agrees_with_mining_it() {
     for command in ["dev --datadir data", "anvil"] {
         for hardfork in ["osaka", "amsterdam"] {
             let home = tempfile::tempdir().unwrap();
-            let node = RunningNode::start(home.path(), &format!("{command} --hardfork {hardfork}"));
+            let node = start_node(home.path(), &format!("{command} --hardfork {hardfork}"));
             let common = json!({ "from": ALICE, "gas": hex_quantity(900_000), "maxFeePerGas": hex_quantity(1 << 34), "maxPriorityFeePerGas": "0x7" });
             for (time, (fields, code)) in (1u64 << 32..).step_by(99).zip(call_scenarios(&node)) {
                 // Only anvil mines a blob transaction without its blobs.
@@ -192,7 +195,7 @@ fn every_way_to_run_a_call_agrees_with_mining_it() {
 #[test]
 fn every_way_to_run_a_call_refuses_fields_that_it_cannot_obey() {
     let home = tempfile::tempdir().unwrap();
-    let node = RunningNode::start(home.path(), "dev --datadir data");
+    let node = start_node(home.path(), "dev --datadir data");
     let common = json!({ "from": ALICE, "to": BOB, "unknownKey": [{}] });
     let authorization = json!({ "chainId": "0x0", "address": BOB, "nonce": "0x0", "yParity": "0x0", "r": "0x1", "s": "0x1" });
     let mut failures = Vec::new();
@@ -245,7 +248,7 @@ fn every_way_to_run_a_call_follows_the_rules_at_its_time_and_names_a_missing_opc
     genesis["config"]["osakaTime"] = json!(OSAKA_TIME);
     genesis["config"]["blockraft"]["development"] = json!(true);
     fs::write(&file, genesis.to_string()).unwrap();
-    let node = RunningNode::start(home.path(), "dev --datadir data --genesis genesis.json");
+    let node = start_node(home.path(), "dev --datadir data --genesis genesis.json");
 
     // Runs CLZ, which Osaka introduces.
     let call = json!({ "data": "0x60011e" });
@@ -272,12 +275,12 @@ fn deployment_with_much_state_gas_runs_everywhere_or_names_the_gas_limit() {
     let home = tempfile::tempdir().unwrap();
     // Deploys 40,000 bytes.
     let call = json!({ "from": ALICE, "data": "0x62009c406000f3" });
-    let dev = RunningNode::start(home.path(), "dev --datadir data --hardfork amsterdam");
+    let dev = start_node(home.path(), "dev --datadir data --hardfork amsterdam");
     for method in call_methods() {
         let outcome = run_call(&dev, method, &call, &Value::Null, &Value::Null).unwrap();
         assert!(outcome.is_success, "{method}: {:.200}", outcome.response_text);
     }
-    let anvil = RunningNode::start(home.path(), "anvil --hardfork amsterdam");
+    let anvil = start_node(home.path(), "anvil --hardfork amsterdam");
     let with_gas = merge_objects(&call, &json!({ "gas": hex_quantity(70_000_000) }));
     for (method, request) in [
         ("eth_estimateGas", &call),
@@ -288,14 +291,14 @@ fn deployment_with_much_state_gas_runs_everywhere_or_names_the_gas_limit() {
         assert!(error.contains("--gas-limit"), "{method}: {error}");
     }
     anvil.call("evm_setBlockGasLimit", json!([10_000_000_000u64]));
-    assert_eq!(anvil.transact(&call)["status"], "0x1");
-    assert_eq!(anvil.transact(&json!({ "data": "0x60006000fd" }))["status"], "0x0");
+    assert_eq!(anvil.send_and_wait(&call)["status"], "0x1");
+    assert_eq!(anvil.send_and_wait(&json!({ "data": "0x60006000fd" }))["status"], "0x0");
 }
 
 #[test]
 fn fee_history_weighs_tips_by_the_gas_of_receipts() {
     let home = tempfile::tempdir().unwrap();
-    let node = RunningNode::start(home.path(), "dev --datadir data --hardfork amsterdam");
+    let node = start_node(home.path(), "dev --datadir data --hardfork amsterdam");
     node.call("evm_setAutomine", json!([false]));
     // The payments to new accounts have state gas, and the lowest tips.
     for (tip, to) in (1..).zip([
@@ -315,8 +318,9 @@ fn fee_history_weighs_tips_by_the_gas_of_receipts() {
 #[test]
 fn creation_that_cannot_pay_for_its_account_has_one_error_in_both_call_tracers() {
     let home = tempfile::tempdir().unwrap();
-    let node = RunningNode::start(home.path(), "dev --datadir data --hardfork amsterdam");
-    let hash = node.transact(&json!({ "data": "0x00", "gas": "0x8000" }))["transactionHash"].take();
+    let node = start_node(home.path(), "dev --datadir data --hardfork amsterdam");
+    let hash =
+        node.send_and_wait(&json!({ "data": "0x00", "gas": "0x8000" }))["transactionHash"].take();
     for tracer in ["callTracer", "erc7562Tracer"] {
         let frame = node.call("debug_traceTransaction", json!([hash, { "tracer": tracer }]));
         assert_eq!(frame["error"], "out of gas", "{tracer}");

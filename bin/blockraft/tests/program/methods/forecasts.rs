@@ -1,7 +1,7 @@
 //! Tests that every forecast runs in the block that is built next, after its system calls.
 
 use super::harness::{
-    ALICE, ALICE_KEY, RunningNode, assert_no_failures, hex_quantity, merge_objects, sign_legacy,
+    ALICE, ALICE_KEY, assert_no_failures, hex_quantity, merge_objects, sign_legacy, start_node,
 };
 use crate::{
     cluster::harness::{Devnet, parse_quantity, reserve_ports},
@@ -9,6 +9,7 @@ use crate::{
         cluster::MemberProcess,
         generator::{PoaChain, run_json_command, test_signer},
     },
+    test_node::TestNode,
 };
 use alloy_consensus::TxLegacy;
 use alloy_eips::{eip2935::HISTORY_STORAGE_ADDRESS, eip4788::BEACON_ROOTS_ADDRESS};
@@ -192,7 +193,7 @@ fn check_development_nodes(home: &Path) -> Vec<String> {
         "anvil --hardfork amsterdam",
         "anvil",
     ] {
-        let node = RunningNode::start(home, command);
+        let node = start_node(home, command);
         failures.extend(ForecastChain::new(command, &node.url).check());
     }
     failures
@@ -200,7 +201,7 @@ fn check_development_nodes(home: &Path) -> Vec<String> {
 
 /// Checks a development chain, its forks and a follower.
 fn check_derived_chains(home: &Path) -> Vec<String> {
-    let upstream = RunningNode::start(home, "dev --datadir upstream");
+    let upstream = start_node(home, "dev --datadir upstream");
     let mut failures = ForecastChain::new("dev", &upstream.url).check();
 
     for command in [
@@ -208,7 +209,7 @@ fn check_derived_chains(home: &Path) -> Vec<String> {
         "anvil --no-storage-caching --fork-url",
         "node --datadir follower --genesis upstream/genesis.json --follow",
     ] {
-        let node = RunningNode::start(home, &format!("{command} {}", upstream.url));
+        let node = start_node(home, &format!("{command} {}", upstream.url));
         wait_until("the upstream's head", || {
             (node.head_number() == upstream.head_number()).then_some(())
         });
@@ -291,14 +292,14 @@ fn call_that_stores_each_value_of_its_block_succeeds_with_its_estimate_on_every_
 }
 
 /// Starts a node that mines on demand only.
-fn start_manual_node(home: &Path, command: &str) -> RunningNode {
-    let node = RunningNode::start(home, command);
+fn start_manual_node(home: &Path, command: &str) -> TestNode {
+    let node = start_node(home, command);
     node.call("evm_setAutomine", json!([false]));
     node.call("evm_mine", json!([]));
     node
 }
 
-fn set_code(node: &RunningNode, address: Address, code: &str) {
+fn set_code(node: &TestNode, address: Address, code: &str) {
     node.call("anvil_setCode", json!([address, format!("0x{code}")]));
 }
 

@@ -1,14 +1,17 @@
 //! Development nodes and the contract that these tests share.
 
-use crate::cluster::harness::{blockraft_command, parse_quantity, reserve_ports};
+use crate::{
+    cluster::harness::{blockraft_command, reserve_ports},
+    test_node::TestNode,
+};
 use alloy_consensus::{SignableTransaction, TxEnvelope, TxLegacy};
 use alloy_eips::Encodable2718;
 use alloy_primitives::Bytes;
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_test_support::{NodeProcess, RpcClient, wait_until};
+use blockraft_test_support::NodeProcess;
 use serde_json::{Value, json};
-use std::{ops::Deref, path::Path};
+use std::path::Path;
 
 pub(super) const ALICE: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
 pub(super) const ALICE_KEY: &str =
@@ -17,71 +20,41 @@ pub(super) const BOB: &str = "0x70997970c51812dc3a010c7d01b50e0d17dc79c8";
 /// Bytecode that increments slot 0, and logs and returns its new value.
 pub(super) const COUNTER_CODE: &str = "6000546001018060005560005260206000a060206000f3";
 
-/// A node's process with its RPC client. The process is killed on drop.
-pub(super) struct RunningNode {
-    client: RpcClient,
-    pub(super) url: String,
-    pub(super) process: NodeProcess,
+/// Starts `blockraft` with the arguments in `command_line`, with `home` as working and home
+/// directory. The process is killed on drop.
+pub(super) fn start_node(home: &Path, command_line: &str) -> TestNode {
+    start_node_with_env(home, command_line, &[])
 }
 
-impl Deref for RunningNode {
-    type Target = RpcClient;
-
-    fn deref(&self) -> &RpcClient {
-        &self.client
+/// Starts a node like [`start_node`], with additional environment variables.
+pub(super) fn start_node_with_env(
+    home: &Path,
+    command_line: &str,
+    variables: &[(&str, &str)],
+) -> TestNode {
+    let port = reserve_ports(1);
+    let mut command = blockraft_command(&command_line.split_whitespace().collect::<Vec<_>>());
+    command.envs(variables.iter().copied());
+    if command_line.starts_with("node") {
+        command.args(["--rpc-addr", &format!("127.0.0.1:{port}")]);
+    } else {
+        command.args(["--silent", "--port", &port.to_string()]);
     }
+    let process =
+        NodeProcess::spawn(command.current_dir(home).env("HOME", home).env("TMPDIR", home));
+    TestNode::wait_for_rpc(process, port)
 }
 
-impl RunningNode {
-    /// Starts `blockraft` with the arguments in `command_line`, with `home` as working and
-    /// home directory.
-    pub(super) fn start(home: &Path, command_line: &str) -> Self {
-        Self::start_with_env(home, command_line, &[])
-    }
-
-    /// Starts a node like [`Self::start`], with additional environment variables.
-    pub(super) fn start_with_env(
-        home: &Path,
-        command_line: &str,
-        variables: &[(&str, &str)],
-    ) -> Self {
-        let port = reserve_ports(1);
-        let mut command = blockraft_command(&command_line.split_whitespace().collect::<Vec<_>>());
-        command.envs(variables.iter().copied());
-        if command_line.starts_with("node") {
-            command.args(["--rpc-addr", &format!("127.0.0.1:{port}")]);
-        } else {
-            command.args(["--silent", "--port", &port.to_string()]);
-        }
-        let mut process =
-            NodeProcess::spawn(command.current_dir(home).env("HOME", home).env("TMPDIR", home));
-        let client = process.wait_for_rpc(port);
-        Self { client, url: format!("http://127.0.0.1:{port}"), process }
-    }
-
-    pub(super) fn block(&self, tag: &str) -> Value {
-        self.call("eth_getBlockByNumber", json!([tag, false]))
-    }
-
-    pub(super) fn head_number(&self) -> u64 {
-        parse_quantity(&self.call("eth_blockNumber", json!([])))
-    }
-
-    pub(super) fn wait_for_receipt(&self, hash: &Value) -> Value {
-        wait_until("a receipt", || {
-            Some(self.call("eth_getTransactionReceipt", json!([hash]))).filter(Value::is_object)
-        })
-    }
-
-    /// Sends a transaction from Alice, and waits for its receipt.
-    pub(super) fn transact(&self, request: &Value) -> Value {
+impl TestNode {
+    /// Sends a transaction from Alice as it is, and waits for its receipt.
+    pub(super) fn send_and_wait(&self, request: &Value) -> Value {
         let request = merge_objects(request, &json!({ "from": ALICE }));
         self.wait_for_receipt(&self.call("eth_sendTransaction", json!([request])))
     }
 
-    /// Deploys a contract with this runtime code, and returns its address.
-    pub(super) fn deploy(&self, code: &str) -> Value {
-        self.transact(&json!({ "data": init_code(code) }))["contractAddress"].take()
+    /// Deploys a contract with this runtime code and estimated gas, and returns its address.
+    pub(super) fn deploy_estimated(&self, code: &str) -> Value {
+        self.send_and_wait(&json!({ "data": init_code(code) }))["contractAddress"].take()
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests that every oversized list in a request is refused before its items are decoded.
 
-use super::harness::{ALICE, COUNTER_CODE, RunningNode, assert_no_failures};
+use super::harness::{ALICE, COUNTER_CODE, assert_no_failures, start_node};
+use crate::test_node::TestNode;
 use alloy_primitives::B256;
 use blockraft_rpc::{DeclaredRpcMethod, RpcMethodCredential};
 use blockraft_rpc_dev::declared_rpc_methods;
@@ -90,7 +91,7 @@ pub(super) fn methods_with_lists() -> impl Iterator<Item = DeclaredRpcMethod> {
     })
 }
 
-pub(super) fn call_error_message(node: &RunningNode, method: &str, params: &str) -> String {
+pub(super) fn call_error_message(node: &TestNode, method: &str, params: &str) -> String {
     let body = format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}","params":{params}}}"#);
     node.post(&body).unwrap()["error"]["message"].as_str().unwrap_or_default().to_owned()
 }
@@ -103,8 +104,8 @@ pub(super) fn is_list_limit_error(error: &str) -> bool {
 fn flood_of_items_is_refused_by_every_method_with_a_list() {
     let home = tempfile::tempdir().unwrap();
     // A fork of this dialect has every method, and every layer that reads parameters.
-    let upstream = RunningNode::start(home.path(), "anvil");
-    let node = RunningNode::start(home.path(), &format!("anvil --fork-url {}", upstream.url));
+    let upstream = start_node(home.path(), "anvil");
+    let node = start_node(home.path(), &format!("anvil --fork-url {}", upstream.url));
     let mut failures = Vec::new();
     let mut count = 0;
     for method in methods_with_lists() {
@@ -124,7 +125,7 @@ fn flood_of_items_is_refused_by_every_method_with_a_list() {
 #[test]
 fn declared_list_limit_admits_its_count_and_refuses_one_more() {
     let home = tempfile::tempdir().unwrap();
-    let node = RunningNode::start(home.path(), "anvil");
+    let node = start_node(home.path(), "anvil");
     for method in declared_rpc_methods() {
         // A limit on all lists together is above that on each of them.
         for (limit, (template, _)) in
@@ -154,10 +155,10 @@ fn declared_list_limit_admits_its_count_and_refuses_one_more() {
 #[test]
 fn fork_routes_a_call_with_long_lists_by_its_block() {
     let home = tempfile::tempdir().unwrap();
-    let upstream = RunningNode::start(home.path(), "anvil");
-    let counter = upstream.deploy(COUNTER_CODE);
-    upstream.transact(&json!({ "to": counter }));
-    let fork = RunningNode::start(home.path(), &format!("anvil --fork-url {}", upstream.url));
+    let upstream = start_node(home.path(), "anvil");
+    let counter = upstream.deploy_estimated(COUNTER_CODE);
+    upstream.send_and_wait(&json!({ "to": counter }));
+    let fork = start_node(home.path(), &format!("anvil --fork-url {}", upstream.url));
     let count_at = |block: &str, bundle_count| {
         let mut bundles = vec![json!({ "transactions": [] }); bundle_count];
         bundles[0] = json!({ "transactions": [{ "to": counter }] });
@@ -172,7 +173,7 @@ fn fork_routes_a_call_with_long_lists_by_its_block() {
 #[test]
 fn typed_data_may_have_ten_thousand_structs() {
     let home = tempfile::tempdir().unwrap();
-    let node = RunningNode::start(home.path(), "anvil");
+    let node = start_node(home.path(), "anvil");
     let data = json!({
         "types": {
             "Batch": [{ "name": "items", "type": "Item[]" }],
@@ -188,7 +189,7 @@ fn typed_data_may_have_ten_thousand_structs() {
 #[test]
 fn log_filter_takes_the_last_value_of_a_repeated_key() {
     let home = tempfile::tempdir().unwrap();
-    let node = RunningNode::start(home.path(), "dev --datadir data");
+    let node = start_node(home.path(), "dev --datadir data");
     let error_at = |first: &str, last: &str| {
         call_error_message(
             &node,
@@ -203,7 +204,7 @@ fn log_filter_takes_the_last_value_of_a_repeated_key() {
 #[test]
 fn traced_calls_are_refused_only_in_numbers_that_cannot_finish() {
     let home = tempfile::tempdir().unwrap();
-    let node = RunningNode::start(home.path(), "dev --datadir data");
+    let node = start_node(home.path(), "dev --datadir data");
     let calls = |call: &str, count| format!("[[{}]]", vec![call; count].join(","));
     let too_many = calls(r#"[{},["trace","stateDiff"]]"#, 102_000);
     assert!(is_list_limit_error(&call_error_message(&node, "trace_callMany", &too_many)));

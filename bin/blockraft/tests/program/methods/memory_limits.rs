@@ -2,9 +2,10 @@
 //! are just under a limit, so each list is tested at that length, and far above it.
 
 use super::{
-    harness::{ALICE, RunningNode, assert_no_failures},
+    harness::{ALICE, assert_no_failures, start_node, start_node_with_env},
     list_limits::{call_error_message, is_list_limit_error, list_templates, methods_with_lists},
 };
+use crate::test_node::TestNode;
 use alloy_consensus::Header;
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::limits::{
@@ -53,7 +54,7 @@ const EXTRA_LIST_TEMPLATES: [(&str, &str); 19] = [
 
 /// Measures a node's peak memory per request, and collects the requests that use too much.
 struct MemoryProbe {
-    node: RunningNode,
+    node: TestNode,
     failures: Vec<String>,
 }
 
@@ -62,7 +63,7 @@ impl MemoryProbe {
         // Memory that an earlier request has freed would hide the growth of a later one. Huge
         // pages would add megabytes to it, depending on the kernel and on the thread that runs.
         let variables = [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_ALLOW_THP", "0")];
-        let node = RunningNode::start_with_env(home, command_line, &variables);
+        let node = start_node_with_env(home, command_line, &variables);
         Self { node, failures: Vec::new() }
     }
 
@@ -118,11 +119,11 @@ fn longest_admitted_list(item: &str, weights: JsonWeights) -> String {
 }
 
 /// Starts a fork of anvil's dialect, which has every method and every layer that reads parameters.
-fn start_fork(home: &Path) -> (RunningNode, MemoryProbe) {
-    let upstream = RunningNode::start(home, "anvil");
-    upstream.deploy("00");
+fn start_fork(home: &Path) -> (TestNode, MemoryProbe) {
+    let upstream = start_node(home, "anvil");
+    upstream.deploy_estimated("00");
     let fork = MemoryProbe::start(home, &format!("anvil --fork-url {}", upstream.url));
-    fork.node.deploy("00");
+    fork.node.deploy_estimated("00");
     (upstream, fork)
 }
 
@@ -187,7 +188,7 @@ fn list_in_place_of_any_type_of_parameter_takes_bounded_memory() {
 #[test]
 fn follower_reads_parameters_in_bounded_memory() {
     let home = tempfile::tempdir().unwrap();
-    let upstream = RunningNode::start(home.path(), "dev --datadir data");
+    let upstream = start_node(home.path(), "dev --datadir data");
     let command_line =
         format!("node --datadir copy --genesis data/genesis.json --follow {}", upstream.url);
     let mut follower = MemoryProbe::start(home.path(), &command_line);

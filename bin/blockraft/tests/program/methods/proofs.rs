@@ -1,6 +1,7 @@
 //! Tests that a proof after a load begins at the state root of its block's header, or is refused.
 
-use super::harness::{ALICE, RunningNode, hex_quantity};
+use super::harness::{ALICE, hex_quantity, start_node};
+use crate::test_node::TestNode;
 use alloy_primitives::{Address, Bytes, hex, keccak256};
 use serde_json::{Value, json};
 
@@ -8,7 +9,7 @@ const LOADED: Address = Address::repeat_byte(0x5e);
 
 /// Asserts that an account's proof at a block has that block's root and the account's balance.
 #[track_caller]
-fn assert_proven(node: &RunningNode, account: &Value, tag: &str, case: &str) {
+fn assert_proven(node: &TestNode, account: &Value, tag: &str, case: &str) {
     let proof = node.call("eth_getProof", json!([account, ["0x1"], tag]));
     let root_node: Bytes = proof["accountProof"][0].as_str().unwrap().parse().unwrap();
     assert_eq!(json!(keccak256(root_node)), node.block(tag)["stateRoot"], "{case}");
@@ -16,7 +17,7 @@ fn assert_proven(node: &RunningNode, account: &Value, tag: &str, case: &str) {
 }
 
 #[track_caller]
-fn assert_refused(node: &RunningNode, tag: &str, case: &str) {
+fn assert_refused(node: &TestNode, tag: &str, case: &str) {
     for account in [json!(LOADED), json!(ALICE)] {
         let refusal = node.try_call("eth_getProof", json!([account, [], tag])).unwrap_err();
         assert!(refusal.contains("does not cover"), "{case}: {refusal}");
@@ -31,7 +32,7 @@ fn proof_after_a_load_without_blocks_is_refused_until_the_next_block() {
 
     for command in ["dev", "anvil"] {
         let home = tempfile::tempdir().unwrap();
-        let node = RunningNode::start(home.path(), command);
+        let node = start_node(home.path(), command);
         for height in [0, 2] {
             let case = format!("{command} at block {height}");
             let loaded_at = hex_quantity(height);

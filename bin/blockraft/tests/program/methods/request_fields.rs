@@ -2,7 +2,7 @@
 //! pairs.
 
 use super::harness::{
-    ALICE, BOB, COUNTER_CODE, RunningNode, assert_no_failures, hex_quantity, merge_objects,
+    ALICE, BOB, COUNTER_CODE, assert_no_failures, hex_quantity, merge_objects, start_node,
 };
 use alloy_eips::eip4844::{BYTES_PER_BLOB, kzg_to_versioned_hash};
 use alloy_primitives::{B256, hex::decode};
@@ -82,7 +82,7 @@ fn signed_transaction_has_every_field_of_its_request_or_is_refused() {
     {
         let home = tempfile::tempdir().unwrap();
         fs::write(home.path().join("berlin.json"), berlin.to_string()).unwrap();
-        let node = RunningNode::start(home.path(), &format!("dev --datadir data {rules}"));
+        let node = start_node(home.path(), &format!("dev --datadir data {rules}"));
         let fields = request_field_cases(&node.call("eth_chainId", json!([])));
         // With a gas limit there is no estimate, which would refuse some requests by itself.
         let base = json!({ "from": ALICE, "to": BOB, "gas": "0x88888", "unknownKey": [{}] });
@@ -131,9 +131,10 @@ fn signed_transaction_has_every_field_of_its_request_or_is_refused() {
 #[test]
 fn blobs_without_commitments_are_called_and_mined_as_blobs() {
     let home = tempfile::tempdir().unwrap();
-    let node = RunningNode::start(home.path(), "dev --datadir data --hardfork prague");
+    let node = start_node(home.path(), "dev --datadir data --hardfork prague");
     // The contract returns the first blob hash.
-    let request = json!({ "to": node.deploy("60004960005260206000f3"), "blobs": [empty_blob()] });
+    let request =
+        json!({ "to": node.deploy_estimated("60004960005260206000f3"), "blobs": [empty_blob()] });
     // Admission has no time limit, so the trusted setup is loaded when this transaction is mined.
     let proven = merge_objects(
         &request,
@@ -141,14 +142,14 @@ fn blobs_without_commitments_are_called_and_mined_as_blobs() {
     );
     for request in [proven, request] {
         assert_eq!(node.call("eth_call", json!([request])), json!(empty_blob_hash()));
-        assert_eq!(node.transact(&request)["type"], "0x3");
+        assert_eq!(node.send_and_wait(&request)["type"], "0x3");
     }
 }
 
 #[test]
 fn call_with_blob_hashes_computes_no_commitments() {
     let home = tempfile::tempdir().unwrap();
-    let node = RunningNode::start(home.path(), "anvil");
+    let node = start_node(home.path(), "anvil");
     // Its elements lie outside the field, so this blob has no commitment.
     let blob = format!("0x{}", "ff".repeat(BYTES_PER_BLOB));
     let request = json!({ "from": ALICE, "to": BOB, "blobs": [blob], "blobVersionedHashes": [empty_blob_hash()] });
@@ -159,8 +160,8 @@ fn call_with_blob_hashes_computes_no_commitments() {
 #[test]
 fn blob_fee_needs_no_blobs_but_a_list_of_hashes_does() {
     let home = tempfile::tempdir().unwrap();
-    let node = RunningNode::start(home.path(), "dev --datadir data");
-    assert_eq!(node.transact(&json!({ "to": BOB, "maxFeePerBlobGas": "0x9" }))["type"], "0x2");
+    let node = start_node(home.path(), "dev --datadir data");
+    assert_eq!(node.send_and_wait(&json!({ "to": BOB, "maxFeePerBlobGas": "0x9" }))["type"], "0x2");
     let request = json!({ "from": ALICE, "to": BOB, "gas": "0x5208", "blobVersionedHashes": [] });
     let error = node.try_call("eth_signTransaction", json!([request])).unwrap_err();
     assert!(error.contains("need at least 1 blob"), "{error}");
@@ -169,7 +170,7 @@ fn blob_fee_needs_no_blobs_but_a_list_of_hashes_does() {
 #[test]
 fn anvil_simulates_a_call_with_both_prices() {
     let home = tempfile::tempdir().unwrap();
-    let node = RunningNode::start(home.path(), "anvil");
+    let node = start_node(home.path(), "anvil");
     let price = hex_quantity(1 << 34);
     let call = json!({ "from": ALICE, "to": BOB, "gasPrice": price, "maxFeePerGas": price });
     let blocks = node.call("eth_simulateV1", json!([{ "blockStateCalls": [{ "calls": [call] }] }]));
@@ -179,10 +180,10 @@ fn anvil_simulates_a_call_with_both_prices() {
 #[test]
 fn only_anvil_takes_bytes_without_their_prefix() {
     let home = tempfile::tempdir().unwrap();
-    let dev = RunningNode::start(home.path(), "dev --datadir data");
-    let counter = dev.deploy(COUNTER_CODE);
-    let sent = dev.transact(&json!({ "to": counter }))["transactionHash"].take();
-    let fork = RunningNode::start(home.path(), &format!("anvil --fork-url {}", dev.url));
+    let dev = start_node(home.path(), "dev --datadir data");
+    let counter = dev.deploy_estimated(COUNTER_CODE);
+    let sent = dev.send_and_wait(&json!({ "to": counter }))["transactionHash"].take();
+    let fork = start_node(home.path(), &format!("anvil --fork-url {}", dev.url));
     let [address, hash] = [&counter, &sent].map(|text| text.as_str().unwrap());
     for (method, params) in [
         ("eth_getCode", json!([address, "latest"])),

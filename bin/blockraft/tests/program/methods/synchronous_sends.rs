@@ -1,7 +1,7 @@
 //! Tests that the methods that wait for a receipt never report a pooled transaction as refused.
 
-use super::harness::{ALICE, BOB, RunningNode, hex_quantity};
-use crate::cluster::harness::parse_quantity;
+use super::harness::{ALICE, BOB, hex_quantity, start_node};
+use crate::{cluster::harness::parse_quantity, test_node::TestNode};
 use blockraft_test_support::wait_until;
 use serde_json::{Value, json};
 use std::{thread, time::Instant};
@@ -14,7 +14,7 @@ fn payment(nonce: u64, price_gwei: u64) -> Value {
 }
 
 /// Sends a payment with a synchronous method, and returns the whole response.
-fn send(node: &RunningNode, method: &str, nonce: u64, timeout_ms: u64) -> Value {
+fn send(node: &TestNode, method: &str, nonce: u64, timeout_ms: u64) -> Value {
     let mut tx = payment(nonce, 2);
     if method == "eth_sendRawTransactionSync" {
         let signed = node.call("eth_signTransaction", json!([tx]));
@@ -27,7 +27,7 @@ fn send(node: &RunningNode, method: &str, nonce: u64, timeout_ms: u64) -> Value 
 fn transaction_behind_a_nonce_gap_gets_its_receipt_or_the_timeout() {
     for command in ["dev --block-time 0", "dev --block-time 0.05", "anvil"] {
         let home = tempfile::tempdir().unwrap();
-        let node = RunningNode::start(home.path(), command);
+        let node = start_node(home.path(), command);
 
         for method in ["eth_sendRawTransactionSync", "eth_sendTransactionSync"] {
             let next =
@@ -57,7 +57,7 @@ fn transaction_behind_a_nonce_gap_gets_its_receipt_or_the_timeout() {
 fn timeout_also_bounds_the_wait_for_an_instant_block() {
     for method in ["eth_sendRawTransactionSync", "eth_sendTransactionSync"] {
         let home = tempfile::tempdir().unwrap();
-        let node = RunningNode::start(home.path(), "dev --block-time 0");
+        let node = start_node(home.path(), "dev --block-time 0");
         // No block can be built while the system contract of EIP-7002 reverts.
         node.call(
             "anvil_setCode",
@@ -74,7 +74,7 @@ fn timeout_also_bounds_the_wait_for_an_instant_block() {
 #[test]
 fn timeout_names_a_replacement_or_a_drop() {
     let home = tempfile::tempdir().unwrap();
-    let node = RunningNode::start(home.path(), "dev");
+    let node = start_node(home.path(), "dev");
     let mut nonce = 0;
 
     for cause in ["it was replaced by 0x", "it was dropped"] {

@@ -1,10 +1,11 @@
 //! Tests the default block range of `trace_filter`.
 
-use super::harness::{BOB, RunningNode, hex_quantity};
+use super::harness::{BOB, hex_quantity, start_node};
+use crate::test_node::TestNode;
 use serde_json::{Value, json};
 
 /// Returns the blocks of the payments to Bob that a filter with this range finds.
-fn blocks_found(node: &RunningNode, from: &Value, to: &Value) -> Vec<u64> {
+fn blocks_found(node: &TestNode, from: &Value, to: &Value) -> Vec<u64> {
     let mut filter = json!({ "toAddress": [BOB] });
     for (key, bound) in [("fromBlock", from), ("toBlock", to)] {
         if *bound != "absent" {
@@ -18,8 +19,8 @@ fn blocks_found(node: &RunningNode, from: &Value, to: &Value) -> Vec<u64> {
 #[test]
 fn trace_filter_begins_at_the_first_block_on_anvil_and_at_the_head_elsewhere() {
     let home = tempfile::tempdir().unwrap();
-    let upstream = RunningNode::start(home.path(), "anvil");
-    upstream.transact(&json!({ "to": BOB, "value": "0x1" }));
+    let upstream = start_node(home.path(), "anvil");
+    upstream.send_and_wait(&json!({ "to": BOB, "value": "0x1" }));
     let fork = format!("--no-storage-caching --fork-url {}", upstream.url);
 
     for (command, first_payment) in [
@@ -29,9 +30,9 @@ fn trace_filter_begins_at_the_first_block_on_anvil_and_at_the_head_elsewhere() {
         ("dev".to_owned(), 1),
         (format!("dev {fork}"), 1),
     ] {
-        let node = RunningNode::start(home.path(), &command);
+        let node = start_node(home.path(), &command);
         for _ in 0..3 {
-            node.transact(&json!({ "to": BOB, "value": "0x1" }));
+            node.send_and_wait(&json!({ "to": BOB, "value": "0x1" }));
         }
         let head = node.head_number();
         let is_anvil = command.starts_with("anvil");

@@ -1,9 +1,10 @@
 //! Compares the traces of a block with its receipts, its state, and each other.
 
 use super::{
-    TracedNode, array_items,
+    array_items,
     frames::{self, CALL_TRACER_SCRIPT, CallFrame, FrameOutcome, parse_optional},
 };
+use crate::test_node::TestNode;
 use alloy_primitives::{Address, B256, Bytes, U256, hex, keccak256};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -19,16 +20,12 @@ const ACCOUNT_FIELDS: [(&str, &str); 3] =
     [("balance", "eth_getBalance"), ("nonce", "eth_getTransactionCount"), ("code", "eth_getCode")];
 
 /// Checks all traces of a block, and returns the frames of its transactions.
-pub(super) fn check_block_traces(
-    chain: &TracedNode,
-    block: &Value,
-    origin: &str,
-) -> Vec<CallFrame> {
-    let receipts = chain.client.call("eth_getBlockReceipts", json!([block["number"]]));
+pub(super) fn check_block_traces(chain: &TestNode, block: &Value, origin: &str) -> Vec<CallFrame> {
+    let receipts = chain.call("eth_getBlockReceipts", json!([block["number"]]));
     let traces = fetch_block_traces(chain, block);
     let mut all_frames = Vec::new();
     for (index, traces) in traces.iter().enumerate() {
-        let context = format!("{}, {origin}, transaction {index}", chain.hardfork);
+        let context = format!("{}, {origin}, transaction {index}", chain.name);
         let frames = frames::parse_call_tree(&traces["callTracer"]);
         check_against_receipt(&block["transactions"][index], &receipts[index], traces, &context);
         check_frames(&frames, traces, &context);
@@ -40,7 +37,7 @@ pub(super) fn check_block_traces(
     all_frames
 }
 
-fn fetch_block_traces(chain: &TracedNode, block: &Value) -> Vec<TracesByName> {
+fn fetch_block_traces(chain: &TestNode, block: &Value) -> Vec<TracesByName> {
     let number = &block["number"];
     let with_log = json!({ "tracer": "callTracer", "tracerConfig": { "withLog": true } });
     let tracer = |name: &str, config: Value| json!({ "tracer": name, "tracerConfig": config });
@@ -57,22 +54,22 @@ fn fetch_block_traces(chain: &TracedNode, block: &Value) -> Vec<TracesByName> {
         ("structLogs", json!({ "limit": 1 })),
     ] {
         options["timeout"] = json!("60s");
-        let results = chain.client.call("debug_traceBlockByNumber", json!([number, options]));
+        let results = chain.call("debug_traceBlockByNumber", json!([number, options]));
         for (index, traces) in traces.iter_mut().enumerate() {
             assert!(
                 results[index]["error"].is_null(),
                 "{}: {name}: {}",
-                chain.hardfork,
+                chain.name,
                 results[index]
             );
             traces.insert(name, results[index]["result"].clone());
         }
     }
-    let block_traces = chain.client.call("trace_block", json!([number]));
+    let block_traces = chain.call("trace_block", json!([number]));
     let types = ["trace", "stateDiff"];
-    let replays = chain.client.call("trace_replayBlockTransactions", json!([number, types]));
+    let replays = chain.call("trace_replayBlockTransactions", json!([number, types]));
     let range = json!([{ "fromBlock": number, "toBlock": number }]);
-    assert_eq!(chain.client.call("trace_filter", range), block_traces, "{}", chain.hardfork);
+    assert_eq!(chain.call("trace_filter", range), block_traces, "{}", chain.name);
     let replay_calls =
         transactions.iter().map(|tx| ("trace_replayTransaction", json!([tx["hash"], types])));
     for (single_replay, in_block) in
@@ -82,7 +79,7 @@ fn fetch_block_traces(chain: &TracedNode, block: &Value) -> Vec<TracesByName> {
             assert_eq!(
                 single_replay[key], in_block[key],
                 "{}: {}",
-                chain.hardfork, in_block["transactionHash"]
+                chain.name, in_block["transactionHash"]
             );
         }
     }
@@ -262,10 +259,10 @@ fn check_derived_results(frames: &[CallFrame], traces: &TracesByName, context: &
 }
 
 /// Checks that `ots_getContractCreator` reports the transaction for each contract that it created.
-fn check_contract_creators(chain: &TracedNode, tx: &Value, traces: &TracesByName, context: &str) {
+fn check_contract_creators(chain: &TestNode, tx: &Value, traces: &TracesByName, context: &str) {
     let operations = array_items(&traces["ots_getInternalOperations"]).iter();
     for creation in operations.filter(|it| it["type"] == 2 || it["type"] == 3) {
-        let creator = chain.client.call("ots_getContractCreator", json!([creation["to"]]));
+        let creator = chain.call("ots_getContractCreator", json!([creation["to"]]));
         // A contract without code has no creator.
         assert!(creator.is_null() || creator["hash"] == tx["hash"], "{context}: {creator}");
     }
@@ -277,7 +274,7 @@ fn selector_key(frame: &CallFrame) -> String {
 }
 
 /// Checks that both kinds of state diff name the same accounts, and lead to the block's state.
-fn check_state_diffs(chain: &TracedNode, block: &Value, traces: &[TracesByName], origin: &str) {
+fn check_state_diffs(chain: &TestNode, block: &Value, traces: &[TracesByName], origin: &str) {
     let mut geth = TracedPostState::new();
     let mut parity = TracedPostState::new();
     for traces in traces {
@@ -302,7 +299,7 @@ fn check_state_diffs(chain: &TracedNode, block: &Value, traces: &[TracesByName],
         for (name, state) in [("prestateTracer", &geth), ("stateDiff", &parity)] {
             let unchanged = &before[index];
             let got = state.get(key).unwrap_or(unchanged);
-            assert_eq!(got, &after[index], "{}, {origin}: {key:?} in {name}", chain.hardfork);
+            assert_eq!(got, &after[index], "{}, {origin}: {key:?} in {name}", chain.name);
         }
     }
 }

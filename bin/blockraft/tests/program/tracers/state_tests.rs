@@ -2,9 +2,10 @@
 //! test also runs on hardforks that it does not list.
 
 use super::{
-    TracedNode, agreement, array_items, frames::parse_optional, generator::sign_and_encode,
-    seeded_rng,
+    agreement, array_items, frames::parse_optional, generator::sign_and_encode, seeded_rng,
+    start_node,
 };
+use crate::test_node::TestNode;
 use alloy_consensus::TxLegacy;
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use alloy_signer_local::PrivateKeySigner;
@@ -54,7 +55,7 @@ fn tracers_agree_on_public_state_tests_on_every_hardfork() {
         case.hardforks[1] = Some(hardfork);
     }
     for hardfork in Hardfork::all_non_optional() {
-        let chain = TracedNode::start(hardfork, BTreeMap::new());
+        let chain = start_node(hardfork, BTreeMap::new());
         let matching_cases = cases.iter().filter(|case| case.hardforks.contains(&Some(hardfork)));
         let traced_count = matching_cases.filter(|case| case.check_traces(&chain)).count();
         assert!(
@@ -86,15 +87,15 @@ impl StateTestCase {
 
     /// Checks the traces of the transaction. Returns `false` if the chain refuses it, or if its
     /// trace is too large.
-    fn check_traces(&self, chain: &TracedNode) -> bool {
-        let snapshot = chain.client.call("evm_snapshot", json!([]));
+    fn check_traces(&self, chain: &TestNode) -> bool {
+        let snapshot = chain.call("evm_snapshot", json!([]));
         chain.call_in_batches(self.account_setup_calls());
         // A block of its own keeps the edits apart from the changes of the transaction.
         chain.mine_block();
-        let send = |raw| chain.client.try_call("eth_sendRawTransaction", json!([raw])).ok();
+        let send = |raw| chain.try_call("eth_sendRawTransaction", json!([raw])).ok();
         let is_traced = self.transactions.iter().flatten().find_map(send).is_some_and(|hash| {
             let block = chain.mine_block();
-            let calls = chain.client.call("trace_transaction", json!([hash]));
+            let calls = chain.call("trace_transaction", json!([hash]));
             let is_shallow =
                 |call: &Value| array_items(&call["traceAddress"]).len() <= CALL_DEPTH_MAX;
             let is_within_limits = (1..=FRAME_COUNT_MAX).contains(&array_items(&calls).len())

@@ -1,6 +1,6 @@
 //! Tests of the development nodes' defaults that differ from those of a public node.
 
-use super::{AnvilNode, KEYLESS_ACCOUNT};
+use super::{KEYLESS_ACCOUNT, spawn_node, start_anvil};
 use crate::cluster::harness::blockraft_command;
 use alloy_consensus::{SignableTransaction, TxEnvelope, TxLegacy};
 use alloy_eips::eip2718::Encodable2718;
@@ -16,7 +16,7 @@ use std::{fs, process::Command};
 fn development_nodes_accept_any_origin_unprotected_transactions_and_test_blocks() {
     for command in [&["dev"][..], &["devnet", "--nodes", "1"]] {
         let dir = tempfile::tempdir().unwrap();
-        let node = AnvilNode::spawn(blockraft_command(command).env("TMPDIR", dir.path()));
+        let node = spawn_node(blockraft_command(command).env("TMPDIR", dir.path()));
         let client = RpcClient::localhost(node.port);
 
         let preflight = Command::new("curl")
@@ -59,7 +59,7 @@ fn development_nodes_accept_any_origin_unprotected_transactions_and_test_blocks(
 fn kubernetes_service_links_and_empty_variables_are_not_settings() {
     for (value, chain_id) in [("7", "0x7"), ("tcp://127.0.0.1:1", "0x539"), ("", "0x539")] {
         let dir = tempfile::tempdir().unwrap();
-        let node = AnvilNode::spawn(
+        let node = spawn_node(
             blockraft_command(&["dev"]).env("TMPDIR", dir.path()).env("BLOCKRAFT_CHAIN_ID", value),
         );
         assert_eq!(RpcClient::localhost(node.port).call("eth_chainId", json!([])), chain_id);
@@ -69,7 +69,7 @@ fn kubernetes_service_links_and_empty_variables_are_not_settings() {
 
 #[test]
 fn anvil_lifts_the_limits_on_size_nonce_gaps_replacements_and_call_gas() {
-    let node = AnvilNode::start(&["--no-mining", "--gas-limit", "1000000000"]);
+    let node = start_anvil(&["--no-mining", "--gas-limit", "1000000000"]);
     let client = RpcClient::localhost(node.port);
     for tx in [
         json!({ "to": KEYLESS_ACCOUNT, "data": hex::encode_prefixed(vec![1; 200_000]), "gas": "0xa00000" }),
@@ -93,8 +93,7 @@ fn anvil_lifts_the_limits_on_size_nonce_gaps_replacements_and_call_gas() {
 
 #[test]
 fn anvil_keeps_a_zero_gas_price_after_a_full_block() {
-    let node =
-        AnvilNode::start(&["--base-fee", "0", "--gas-price", "0", "--disable-min-priority-fee"]);
+    let node = start_anvil(&["--base-fee", "0", "--gas-price", "0", "--disable-min-priority-fee"]);
     let client = RpcClient::localhost(node.port);
     for _ in 0..2 {
         // An invalid instruction consumes all gas.
@@ -109,7 +108,7 @@ fn anvil_keeps_a_zero_gas_price_after_a_full_block() {
 fn periodic_saves_preserve_the_state_across_a_kill() {
     let dir = tempfile::tempdir().unwrap();
     let start = || {
-        AnvilNode::spawn(
+        spawn_node(
             blockraft_command(&["anvil", "--state", "state.json", "--state-interval", "1"])
                 .current_dir(&dir)
                 .env("TMPDIR", dir.path()),
@@ -133,9 +132,8 @@ fn periodic_saves_preserve_the_state_across_a_kill() {
 #[test]
 fn state_larger_than_an_rpc_response_is_saved() {
     let dir = tempfile::tempdir().unwrap();
-    let node = AnvilNode::spawn(
-        blockraft_command(&["anvil", "--dump-state", "state.json"]).current_dir(&dir),
-    );
+    let node =
+        spawn_node(blockraft_command(&["anvil", "--dump-state", "state.json"]).current_dir(&dir));
     // Each account adds 1 MiB of hexadecimal digits, which gzip cannot shrink below their 512 KiB.
     let code: String = (0..1_u32 << 14)
         .map(|n| hex::encode(alloy_primitives::keccak256(n.to_be_bytes())))

@@ -1,14 +1,14 @@
 //! Tests of the anvil dialect: rules that the differential test does not cover, and methods that
 //! are newer than the anvil release which that test uses.
 
-use super::{AnvilNode, KEYLESS_ACCOUNT, STORE_AND_LOAD_CODE};
-use crate::cluster::harness::parse_quantity;
+use super::{KEYLESS_ACCOUNT, STORE_AND_LOAD_CODE, start_anvil, start_command};
+use crate::{cluster::harness::parse_quantity, test_node::TestNode};
 use alloy_primitives::{B256, hex, keccak256};
 use blockraft_test_support::{RpcClient, http_get};
 use serde_json::{Value, json};
 
 /// Posts a request or a batch, and returns the whole response.
-fn post_json(node: &AnvilNode, body: &Value) -> Value {
+fn post_json(node: &TestNode, body: &Value) -> Value {
     RpcClient::localhost(node.port).post(&body.to_string()).unwrap()
 }
 
@@ -28,7 +28,7 @@ async fn a_call_in_a_batch_sees_the_calls_before_it() {
         |(method, params)| json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params }),
     );
     for command in ["anvil", "dev"] {
-        let responses = post_json(&AnvilNode::start_command(command, &[]), &json!(batch));
+        let responses = post_json(&start_command(command, &[]), &json!(batch));
         let next_fee = |index: usize| &responses[index]["result"]["baseFeePerGas"][1];
         assert_eq!(
             [next_fee(4), next_fee(6), &responses[7]["result"]],
@@ -40,39 +40,42 @@ async fn a_call_in_a_batch_sees_the_calls_before_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn account_nonce_decides_whether_a_mined_transaction_can_be_resent() {
-    let node = AnvilNode::start(&[]);
+    let node = start_anvil(&[]);
     let from = &node.banner["available_accounts"][0];
     let raw = json!([node
-        .call("eth_signTransaction", json!([{ "to": KEYLESS_ACCOUNT, "value": "0x1" }]))
+        .request("eth_signTransaction", json!([{ "to": KEYLESS_ACCOUNT, "value": "0x1" }]))
         .await]);
     for round in 1..=3 {
-        let receipt = node.call("eth_sendRawTransactionSync", raw.clone()).await;
+        let receipt = node.request("eth_sendRawTransactionSync", raw.clone()).await;
         assert_eq!(parse_quantity(&receipt["blockNumber"]), round);
-        let again = node.try_call("eth_sendRawTransaction", raw.clone()).await;
+        let again = node.try_request("eth_sendRawTransaction", raw.clone()).await;
         assert!(again.unwrap_err().to_string().contains("nonce too low"));
         // A dump writes the blocks to disk, where another index finds them.
-        node.call("anvil_dumpState", json!([])).await;
+        node.request("anvil_dumpState", json!([])).await;
         assert_eq!(
-            node.call("eth_getTransactionReceipt", json!([receipt["transactionHash"]])).await,
+            node.request("eth_getTransactionReceipt", json!([receipt["transactionHash"]])).await,
             receipt
         );
-        node.call("anvil_setNonce", json!([from, 0])).await;
+        node.request("anvil_setNonce", json!([from, 0])).await;
     }
-    assert_eq!(node.call("eth_getBalance", json!([KEYLESS_ACCOUNT])).await, "0x3");
+    assert_eq!(node.request("eth_getBalance", json!([KEYLESS_ACCOUNT])).await, "0x3");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn storage_of_a_codeless_account_survives_a_touch_and_allows_deployment() {
-    let node = AnvilNode::start(&[]);
+    let node = start_anvil(&[]);
     // The address of the first account's third transaction, if it creates a contract.
     let future = "0x9fe46736679d2d9a65f0992f2272de9f3c7fa6e0";
-    node.call("anvil_setStorageAt", json!([future, 1, 5])).await;
+    node.request("anvil_setStorageAt", json!([future, 1, 5])).await;
     for value in ["0x0", "0x1"] {
-        node.call("eth_sendTransactionSync", json!([{ "to": future, "value": value }])).await;
-        node.call("anvil_setBalance", json!([future, "0x0"])).await;
-        assert_eq!(parse_quantity(&node.call("eth_getStorageAt", json!([future, "0x1"])).await), 5);
+        node.request("eth_sendTransactionSync", json!([{ "to": future, "value": value }])).await;
+        node.request("anvil_setBalance", json!([future, "0x0"])).await;
+        assert_eq!(
+            parse_quantity(&node.request("eth_getStorageAt", json!([future, "0x1"])).await),
+            5
+        );
     }
-    let receipt = node.call("eth_sendTransactionSync", json!([{ "data": "0x60015ff3" }])).await;
+    let receipt = node.request("eth_sendTransactionSync", json!([{ "data": "0x60015ff3" }])).await;
     assert_eq!([&receipt["status"], &receipt["contractAddress"]], ["0x1", future]);
 }
 
@@ -87,36 +90,36 @@ async fn a_genesis_file_sets_the_first_block_and_unlocks_accounts() {
         json!({ "number": "0x49", "baseFeePerGas": "0x80", "alloc": alloc }).to_string(),
     )
     .unwrap();
-    let node = AnvilNode::start(&["--init", file.path().to_str().unwrap()]);
-    node.call("eth_sendTransactionSync", json!([{ "from": from, "to": KEYLESS_ACCOUNT }])).await;
-    let block = node.call("eth_getBlockByNumber", json!([0x4a, false])).await;
+    let node = start_anvil(&["--init", file.path().to_str().unwrap()]);
+    node.request("eth_sendTransactionSync", json!([{ "from": from, "to": KEYLESS_ACCOUNT }])).await;
+    let block = node.request("eth_getBlockByNumber", json!([0x4a, false])).await;
     assert_eq!(block["baseFeePerGas"], "0x80");
     let deployer = "0x4e59b44847b379578588920ca78fbf26c0b4956c";
-    assert_eq!(node.call("ots_getContractCreator", json!([deployer])).await, Value::Null);
+    assert_eq!(node.request("ots_getContractCreator", json!([deployer])).await, Value::Null);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn eth_simulate_allows_as_much_gas_as_eth_estimate_gas() {
-    let node = AnvilNode::start(&["--gas-limit", "1000000000"]);
+    let node = start_anvil(&["--gas-limit", "1000000000"]);
     // Expands memory at a cost of 72 million gas.
-    node.call("anvil_setCode", json!([KEYLESS_ACCOUNT, "0x625d000051"])).await;
+    node.request("anvil_setCode", json!([KEYLESS_ACCOUNT, "0x625d000051"])).await;
     let call = json!({ "to": KEYLESS_ACCOUNT });
-    let gas = node.call("eth_estimateGas", json!([call])).await;
+    let gas = node.request("eth_estimateGas", json!([call])).await;
     let blocks =
-        node.call("eth_simulateV1", json!([{ "blockStateCalls": [{ "calls": [call] }] }])).await;
+        node.request("eth_simulateV1", json!([{ "blockStateCalls": [{ "calls": [call] }] }])).await;
     assert!(parse_quantity(&gas) > 50_000_000);
     assert_eq!(blocks[0]["calls"][0]["gasUsed"], gas);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn state_load_restores_accounts_even_if_its_blocks_are_unusable() {
-    let source = AnvilNode::start(&[]);
+    let source = start_anvil(&[]);
     source
-        .call("eth_sendTransactionSync", json!([{ "to": KEYLESS_ACCOUNT, "value": "0x5" }]))
+        .request("eth_sendTransactionSync", json!([{ "to": KEYLESS_ACCOUNT, "value": "0x5" }]))
         .await;
-    source.call("anvil_mine", json!([2])).await;
+    source.request("anvil_mine", json!([2])).await;
     let dump =
-        hex::decode(source.call("anvil_dumpState", json!([])).await.as_str().unwrap()).unwrap();
+        hex::decode(source.request("anvil_dumpState", json!([])).await.as_str().unwrap()).unwrap();
     let saved: Value = serde_json::from_reader(flate2::read::GzDecoder::new(&dump[..])).unwrap();
     for (pointer, value, transaction_count) in [
         ("/blocks/1/header/withdrawalsRoot", Value::Null, "0x1"),
@@ -125,55 +128,59 @@ async fn state_load_restores_accounts_even_if_its_blocks_are_unusable() {
         ("/transactions/0/receipt", Value::Null, "0x0"),
         ("/transactions", Value::Null, "0x0"),
     ] {
-        let node = AnvilNode::start(&[]);
+        let node = start_anvil(&[]);
         let mut state = saved.clone();
         *state.pointer_mut(pointer).unwrap() = value;
-        node.call("anvil_loadState", json!([hex::encode_prefixed(state.to_string())])).await;
+        node.request("anvil_loadState", json!([hex::encode_prefixed(state.to_string())])).await;
         assert_eq!(node.head_number_and_timestamp().await.0, 3, "{pointer}");
-        assert_eq!(node.call("eth_getBalance", json!([KEYLESS_ACCOUNT])).await, "0x5", "{pointer}");
-        let count = node.call("eth_getBlockTransactionCountByNumber", json!([1])).await;
+        assert_eq!(
+            node.request("eth_getBalance", json!([KEYLESS_ACCOUNT])).await,
+            "0x5",
+            "{pointer}"
+        );
+        let count = node.request("eth_getBlockTransactionCountByNumber", json!([1])).await;
         assert_eq!(count, transaction_count, "{pointer}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recently_added_anvil_rpc_methods_are_served() {
-    let node = AnvilNode::start(&["--no-mining", "--base-fee", "0", "--timestamp", "1000"]);
+    let node = start_anvil(&["--no-mining", "--base-fee", "0", "--timestamp", "1000"]);
     let from = &node.banner["available_accounts"][0];
-    node.call("anvil_setCode", json!([KEYLESS_ACCOUNT, STORE_AND_LOAD_CODE])).await;
+    node.request("anvil_setCode", json!([KEYLESS_ACCOUNT, STORE_AND_LOAD_CODE])).await;
     let key = format!("0x63{:x}", keccak256(hex::decode(STORE_AND_LOAD_CODE).unwrap()));
-    assert_eq!(node.call("debug_dbGet", json!([key])).await, STORE_AND_LOAD_CODE);
+    assert_eq!(node.request("debug_dbGet", json!([key])).await, STORE_AND_LOAD_CODE);
 
     let tx = json!({ "from": from, "to": KEYLESS_ACCOUNT, "nonce": "0x0", "gas": "0x20000", "gasPrice": "0x2" });
-    let raw = node.call("eth_signTransaction", json!([tx])).await;
+    let raw = node.request("eth_signTransaction", json!([tx])).await;
     let bundle = json!({ "txs": [raw], "blockNumber": "0x1", "stateBlockNumber": "latest" });
-    let bundle = node.call("eth_callBundle", json!([bundle])).await;
+    let bundle = node.request("eth_callBundle", json!([bundle])).await;
     let fees = (2 * parse_quantity(&bundle["totalGasUsed"])).to_string();
     assert_eq!([&bundle["coinbaseDiff"], &bundle["results"][0]["value"]], [fees.as_str(), "0x"]);
 
-    assert!(node.try_call("eth_resend", json!([tx, "0x4"])).await.is_err(), "nothing is pooled");
-    node.call("eth_sendRawTransactionConditional", json!([raw, {}])).await;
-    let hash = node.call("eth_resend", json!([tx, "0x4"])).await;
-    node.call("evm_mine", json!([])).await;
-    assert!(node.call("anvil_getLastBlockWallTime", json!([])).await.as_u64() > Some(1 << 40));
-    let mined = node.call("eth_getRawTransactionByHash", json!([hash])).await;
-    assert_eq!(node.call("debug_getRawTransactions", json!(["0x1"])).await, json!([mined]));
-    assert_eq!(node.call("debug_accountInfoAt", json!(["0x1", 0, from])).await["nonce"], "0x1");
+    assert!(node.try_request("eth_resend", json!([tx, "0x4"])).await.is_err(), "nothing is pooled");
+    node.request("eth_sendRawTransactionConditional", json!([raw, {}])).await;
+    let hash = node.request("eth_resend", json!([tx, "0x4"])).await;
+    node.request("evm_mine", json!([])).await;
+    assert!(node.request("anvil_getLastBlockWallTime", json!([])).await.as_u64() > Some(1 << 40));
+    let mined = node.request("eth_getRawTransactionByHash", json!([hash])).await;
+    assert_eq!(node.request("debug_getRawTransactions", json!(["0x1"])).await, json!([mined]));
+    assert_eq!(node.request("debug_accountInfoAt", json!(["0x1", 0, from])).await["nonce"], "0x1");
     assert_eq!(
-        node.call("debug_accountInfoAt", json!(["0x1", 0, KEYLESS_ACCOUNT])).await["code"],
+        node.request("debug_accountInfoAt", json!(["0x1", 0, KEYLESS_ACCOUNT])).await["code"],
         STORE_AND_LOAD_CODE
     );
-    let gas = node.call("trace_transactionOpcodeGas", json!([hash])).await;
+    let gas = node.request("trace_transactionOpcodeGas", json!([hash])).await;
     assert_eq!(gas["opcodeGas"][0], json!({ "opcode": "PUSH1", "count": 3, "gasUsed": 9 }));
     assert_eq!(
-        node.call("trace_blockOpcodeGas", json!(["0x1"])).await["transactions"],
+        node.request("trace_blockOpcodeGas", json!(["0x1"])).await["transactions"],
         json!([gas])
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn beacon_endpoints_serve_block_blobs() {
-    let node = AnvilNode::start(&["--timestamp", "1000", "--hardfork", "cancun"]);
+    let node = start_anvil(&["--timestamp", "1000", "--hardfork", "cancun"]);
     // Commitment and proof of a blob of zeros are the point at infinity.
     let blob = format!("0x{}", "00".repeat(131_072));
     let point = format!("0xc0{}", "00".repeat(47));
@@ -197,27 +204,29 @@ async fn beacon_endpoints_serve_block_blobs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn values_cleared_on_a_fork_stay_cleared_in_its_saved_state() {
-    let upstream = AnvilNode::start(&[]);
+    let upstream = start_anvil(&[]);
     let funded = "0x00000000000000000000000000000000000f00d5";
-    upstream.call("anvil_setCode", json!([KEYLESS_ACCOUNT, STORE_AND_LOAD_CODE])).await;
-    upstream.call("anvil_setStorageAt", json!([KEYLESS_ACCOUNT, 1, 5])).await;
-    upstream.call("eth_sendTransactionSync", json!([{ "to": funded, "value": "0x5" }])).await;
+    upstream.request("anvil_setCode", json!([KEYLESS_ACCOUNT, STORE_AND_LOAD_CODE])).await;
+    upstream.request("anvil_setStorageAt", json!([KEYLESS_ACCOUNT, 1, 5])).await;
+    upstream.request("eth_sendTransactionSync", json!([{ "to": funded, "value": "0x5" }])).await;
     let url = format!("http://127.0.0.1:{}", upstream.port);
     let [first, second] =
-        [(); 2].map(|()| AnvilNode::start(&["--fork-url", &url, "--no-storage-caching"]));
-    first.call("anvil_setStorageAt", json!([KEYLESS_ACCOUNT, 1, 0])).await;
-    first.call("anvil_setBalance", json!([funded, 0])).await;
-    second.call("anvil_loadState", json!([first.call("anvil_dumpState", json!([])).await])).await;
+        [(); 2].map(|()| start_anvil(&["--fork-url", &url, "--no-storage-caching"]));
+    first.request("anvil_setStorageAt", json!([KEYLESS_ACCOUNT, 1, 0])).await;
+    first.request("anvil_setBalance", json!([funded, 0])).await;
+    second
+        .request("anvil_loadState", json!([first.request("anvil_dumpState", json!([])).await]))
+        .await;
     assert_eq!(
-        parse_quantity(&second.call("eth_getStorageAt", json!([KEYLESS_ACCOUNT, "0x1"])).await),
+        parse_quantity(&second.request("eth_getStorageAt", json!([KEYLESS_ACCOUNT, "0x1"])).await),
         0
     );
-    assert_eq!(second.call("eth_getBalance", json!([funded])).await, "0x0");
+    assert_eq!(second.request("eth_getBalance", json!([funded])).await, "0x0");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn transaction_is_mined_after_more_anvil_state_changes_than_fit_in_one_block() {
-    let node = AnvilNode::start(&[]);
+    let node = start_anvil(&[]);
     let post_call = |method: &str, params: Value| {
         let call = json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params });
         post_json(&node, &call)

@@ -1,8 +1,11 @@
 //! Tests the development node features that test suites use: reverts, time control, intervals and
 //! saved chains.
 
-use super::{AnvilNode, KEYLESS_ACCOUNT, PAST_TIMESTAMP, STORE_AND_LOAD_CODE, TIME_MARGIN_SECS};
-use crate::cluster::harness::parse_quantity;
+use super::{
+    KEYLESS_ACCOUNT, PAST_TIMESTAMP, STORE_AND_LOAD_CODE, TIME_MARGIN_SECS, start_anvil,
+    start_command,
+};
+use crate::{cluster::harness::parse_quantity, test_node::TestNode};
 use alloy_primitives::map::IndexMap;
 use jsonrpsee::{
     core::client::{ClientT, Subscription, SubscriptionClientT},
@@ -16,25 +19,25 @@ const LOGGER_INIT_CODE: &str = "0x60015f55635f5fa0005f526004601cf3";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mining_continues_after_concurrent_reverts() {
-    let node = AnvilNode::start(&[]);
+    let node = start_anvil(&[]);
     let transfer = json!([{ "to": KEYLESS_ACCOUNT, "gas": "0x5208" }]);
     for round in 0..160 {
-        let snapshot = node.call("evm_snapshot", json!([])).await;
+        let snapshot = node.request("evm_snapshot", json!([])).await;
         let revert = async {
             for _ in 0..round % 8 {
                 node.head_number_and_timestamp().await;
             }
-            node.call("evm_revert", json!([snapshot])).await
+            node.request("evm_revert", json!([snapshot])).await
         };
         // The transaction and the request for a block may come before or after the revert. Both
         // must complete.
         let (_, _, reverted) = tokio::join!(
-            node.try_call("eth_sendTransaction", transfer.clone()),
-            node.call("evm_mine", json!([])),
+            node.try_request("eth_sendTransaction", transfer.clone()),
+            node.request("evm_mine", json!([])),
             revert
         );
         let (before, _) = node.head_number_and_timestamp().await;
-        node.call("evm_mine", json!([])).await;
+        node.request("evm_mine", json!([])).await;
         assert!(
             reverted == true && node.head_number_and_timestamp().await.0 > before,
             "round {round}"
@@ -45,10 +48,10 @@ async fn mining_continues_after_concurrent_reverts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn subscription_stays_open_after_evm_revert_unwinds_many_blocks() {
-    let node = AnvilNode::start(&[]);
-    let snapshot = node.call("evm_snapshot", json!([])).await;
+    let node = start_anvil(&[]);
+    let snapshot = node.request("evm_snapshot", json!([])).await;
     for _ in 0..11 {
-        node.call("anvil_mine", json!([100])).await;
+        node.request("anvil_mine", json!([100])).await;
     }
     let socket =
         WsClientBuilder::default().build(format!("ws://127.0.0.1:{}", node.port)).await.unwrap();
@@ -56,8 +59,8 @@ async fn subscription_stays_open_after_evm_revert_unwinds_many_blocks() {
         .subscribe("eth_subscribe", rpc_params!["newHeads"], "eth_unsubscribe")
         .await
         .unwrap();
-    node.call("evm_revert", json!([snapshot])).await;
-    node.call("evm_mine", json!([])).await;
+    node.request("evm_revert", json!([snapshot])).await;
+    node.request("evm_mine", json!([])).await;
     assert_eq!(heads.next().await.unwrap().unwrap()["number"], "0x1");
     // The node must stop while the WebSocket is still open.
     node.stop();
@@ -69,32 +72,39 @@ async fn time_interval_and_instance_id_methods_match_anvil_or_hardhat() {
     let mut instances = Vec::new();
     let dev = ["--datadir", dir.path().to_str().unwrap()];
     for (command, flags) in [("anvil", &[][..]), ("dev", &dev)] {
-        let node = AnvilNode::start_command(command, flags);
+        let node = start_command(command, flags);
         let is_anvil = command == "anvil";
         let instance =
-            async || node.call("hardhat_metadata", json!([])).await["instanceId"].to_string();
+            async || node.request("hardhat_metadata", json!([])).await["instanceId"].to_string();
         instances.push(instance().await);
         for _ in 0..3 {
-            node.call("eth_sendTransaction", json!([{ "to": KEYLESS_ACCOUNT }])).await;
+            node.request("eth_sendTransaction", json!([{ "to": KEYLESS_ACCOUNT }])).await;
             let (_, before) = node.head_number_and_timestamp().await;
-            node.call("hardhat_mine", json!(["0x1", "0x1"])).await;
+            node.request("hardhat_mine", json!(["0x1", "0x1"])).await;
             assert!(node.head_number_and_timestamp().await.1 > before, "{command}");
         }
-        assert_eq!(node.try_call("evm_setTime", json!([PAST_TIMESTAMP])).await.is_ok(), is_anvil);
-        node.call("evm_mine", json!([])).await;
+        assert_eq!(
+            node.try_request("evm_setTime", json!([PAST_TIMESTAMP])).await.is_ok(),
+            is_anvil
+        );
+        node.request("evm_mine", json!([])).await;
         assert_eq!(
             node.head_number_and_timestamp().await.1 < PAST_TIMESTAMP + TIME_MARGIN_SECS,
             is_anvil
         );
-        node.call("debug_setHead", json!(["0x2"])).await;
+        node.request("debug_setHead", json!(["0x2"])).await;
         assert_eq!(node.head_number_and_timestamp().await.0, 2);
-        assert!(node.try_call("debug_setHead", json!(["0x3"])).await.is_err());
-        node.call("anvil_reset", json!([])).await;
+        assert!(node.try_request("debug_setHead", json!(["0x3"])).await.is_err());
+        node.request("anvil_reset", json!([])).await;
         instances.push(instance().await);
         for (method, seconds) in [("anvil", 600_000), ("evm", if is_anvil { 600_000 } else { 600 })]
         {
-            node.call(&format!("{method}_setIntervalMining"), json!([600_000])).await;
-            assert_eq!(node.call("anvil_getIntervalMining", json!([])).await, seconds, "{command}");
+            node.request(&format!("{method}_setIntervalMining"), json!([600_000])).await;
+            assert_eq!(
+                node.request("anvil_getIntervalMining", json!([])).await,
+                seconds,
+                "{command}"
+            );
         }
         node.stop();
     }
@@ -102,8 +112,8 @@ async fn time_interval_and_instance_id_methods_match_anvil_or_hardhat() {
     instances.sort();
     instances.dedup();
     assert_eq!(instances.len(), 4);
-    let node = AnvilNode::start_command("dev", &dev);
-    let same = node.call("hardhat_metadata", json!([])).await["instanceId"].to_string();
+    let node = start_command("dev", &dev);
+    let same = node.request("hardhat_metadata", json!([])).await["instanceId"].to_string();
     assert_eq!(same, last, "the same chain");
 }
 
@@ -112,14 +122,15 @@ async fn saved_chain_reloads_with_its_hashes_receipts_and_history() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("state.json");
     let flags = ["--state", file.to_str().unwrap(), "--auto-impersonate"];
-    let node = AnvilNode::start(&flags);
-    let created = node.call("eth_sendTransactionSync", json!([{ "data": LOGGER_INIT_CODE }])).await;
+    let node = start_anvil(&flags);
+    let created =
+        node.request("eth_sendTransactionSync", json!([{ "data": LOGGER_INIT_CODE }])).await;
     let logger = &created["contractAddress"];
-    node.call("anvil_setBalance", json!([KEYLESS_ACCOUNT, "0xde0b6b3a7640000"])).await;
-    node.call("eth_sendTransaction", json!([{ "from": KEYLESS_ACCOUNT, "to": logger }])).await;
-    node.call("anvil_mine", json!([300])).await;
-    node.call("anvil_setStorageAt", json!([logger, 0, "0x0"])).await;
-    let read = async |node: &AnvilNode| {
+    node.request("anvil_setBalance", json!([KEYLESS_ACCOUNT, "0xde0b6b3a7640000"])).await;
+    node.request("eth_sendTransaction", json!([{ "from": KEYLESS_ACCOUNT, "to": logger }])).await;
+    node.request("anvil_mine", json!([300])).await;
+    node.request("anvil_setStorageAt", json!([logger, 0, "0x0"])).await;
+    let read = async |node: &TestNode| {
         let mut results = Vec::new();
         for (method, params) in [
             ("eth_getBlockByNumber", json!(["latest", true])),
@@ -132,7 +143,7 @@ async fn saved_chain_reloads_with_its_hashes_receipts_and_history() {
                 json!([created["transactionHash"], { "tracer": "callTracer" }]),
             ),
         ] {
-            results.push(node.call(method, params).await);
+            results.push(node.request(method, params).await);
         }
         results
     };
@@ -140,7 +151,7 @@ async fn saved_chain_reloads_with_its_hashes_receipts_and_history() {
     assert_eq!((before[2].as_array().unwrap().len(), parse_quantity(&before[3])), (1, 1));
     node.stop();
     for _ in 0..2 {
-        let node = AnvilNode::start(&flags);
+        let node = start_anvil(&flags);
         assert_eq!(read(&node).await, before);
         node.stop();
     }
@@ -154,10 +165,10 @@ async fn partially_loaded_state_file_is_not_overwritten() {
     let block = json!({ "number": 20_000_000, "timestamp": 1 });
     let fork = json!({ "block": block, "best_block_number": 20_000_000, "accounts": { KEYLESS_ACCOUNT: account } });
     std::fs::write(&file, format!("\u{feff}{fork}")).unwrap();
-    let node = AnvilNode::start(&["--state", file.to_str().unwrap()]);
+    let node = start_anvil(&["--state", file.to_str().unwrap()]);
     assert_eq!(
         parse_quantity(
-            &node.call("eth_getStorageAt", json!([KEYLESS_ACCOUNT, "0x1", "latest"])).await
+            &node.request("eth_getStorageAt", json!([KEYLESS_ACCOUNT, "0x1", "latest"])).await
         ),
         5
     );
@@ -172,9 +183,9 @@ async fn partially_loaded_state_file_is_not_overwritten() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn field_order_and_simulation_errors_match_anvil() {
-    let node = AnvilNode::start(&[]);
-    let from = node.call("eth_accounts", json!([])).await[0].take();
-    let hash = node.call("eth_sendTransaction", json!([{ "from": from, "to": from }])).await;
+    let node = start_anvil(&[]);
+    let from = node.request("eth_accounts", json!([])).await[0].take();
+    let hash = node.request("eth_sendTransaction", json!([{ "from": from, "to": from }])).await;
     let socket =
         WsClientBuilder::default().build(format!("ws://127.0.0.1:{}", node.port)).await.unwrap();
     for (method, params, fields) in [
@@ -202,11 +213,11 @@ async fn field_order_and_simulation_errors_match_anvil() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn call_sender_must_afford_its_fee_cap_even_with_zero_base_fee() {
-    let node = AnvilNode::start(&["--base-fee", "0"]);
+    let node = start_anvil(&["--base-fee", "0"]);
     let call = json!([{ "from": KEYLESS_ACCOUNT, "to": KEYLESS_ACCOUNT, "gas": "0x5208", "maxFeePerGas": "0x2" }]);
-    node.call("anvil_setBalance", json!([KEYLESS_ACCOUNT, 2 * 21_000 - 1])).await;
-    let error = node.try_call("eth_call", call.clone()).await.unwrap_err();
+    node.request("anvil_setBalance", json!([KEYLESS_ACCOUNT, 2 * 21_000 - 1])).await;
+    let error = node.try_request("eth_call", call.clone()).await.unwrap_err();
     assert!(error.to_string().contains("Insufficient funds for gas"), "{error}");
-    node.call("anvil_setBalance", json!([KEYLESS_ACCOUNT, 2 * 21_000])).await;
-    assert_eq!(node.call("eth_call", call).await, "0x");
+    node.request("anvil_setBalance", json!([KEYLESS_ACCOUNT, 2 * 21_000])).await;
+    assert_eq!(node.request("eth_call", call).await, "0x");
 }

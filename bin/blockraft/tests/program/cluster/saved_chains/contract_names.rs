@@ -1,6 +1,6 @@
 //! Tests of deployment records whose blocks were loaded without their states.
 
-use super::*;
+use super::{start_chain, *};
 
 /// Creates a factory, which creates a contract at each call.
 const FACTORY_INIT_CODE: &str = "0x6f6460016000f36000526005601b6000f060005260106010f3";
@@ -9,7 +9,7 @@ const FACTORY_INIT_CODE: &str = "0x6f6460016000f36000526005601b6000f060005260106
 fn call_to_a_contract_does_not_count_as_its_creation() {
     let dir = tempfile::tempdir().unwrap();
     let folder = dir.path();
-    let source = Chain::start(folder, "anvil --dump-state state.json");
+    let source = start_chain(folder, "anvil --dump-state state.json");
     let from: Address =
         serde_json::from_value(source.rpc.call("eth_accounts", json!([]))[0].take()).unwrap();
     let factory = from.create(0);
@@ -31,8 +31,8 @@ fn call_to_a_contract_does_not_count_as_its_creation() {
     let text = fs::read_to_string(folder.join("state.json")).unwrap();
     fs::write(folder.join("state.json"), text.replace("\"blockraft_", "\"unknown_")).unwrap();
 
-    let loaded = Chain::start(folder, "dev --load-state state.json");
-    let fork = Chain::start(folder, &format!("dev --fork-url http://127.0.0.1:{}", loaded.port));
+    let loaded = start_chain(folder, "dev --load-state state.json");
+    let fork = start_chain(folder, &format!("dev --fork-url http://127.0.0.1:{}", loaded.port));
     for chain in [&loaded, &fork] {
         let upload = format!("artifacts records --rpc http://127.0.0.1:{}", chain.port);
         let output = run(folder, &upload).unwrap();

@@ -1,6 +1,7 @@
 //! Tests of restores and loads that do not finish.
 
-use super::*;
+use super::{start_chain, *};
+use crate::test_node::TestNode;
 use std::{net::TcpListener, process::Command};
 
 /// Moves the entries that a shell's `*` matches.
@@ -42,7 +43,7 @@ fn fail_devnet(folder: &Path, flags: &str) -> String {
 fn create_original(folder: &Path) -> ([Value; 3], Value) {
     let (hashes, _) = write_anvil_state(folder);
     let net =
-        Chain::start(folder, "devnet --datadir original --nodes 1 -b 0 --load-state state.json");
+        start_chain(folder, "devnet --datadir original --nodes 1 -b 0 --load-state state.json");
     run(folder, "snapshot save backup --datadir original").unwrap();
     let later = net.pay();
     net.stop();
@@ -74,7 +75,7 @@ fn seeding_that_stops_at_any_step_can_be_repeated_and_replaces_no_other_chain() 
             assert!(output.contains("continuing the existing chain"), "{step}: {output}");
             move_visible_entries(&target, &original);
 
-            let repeated = Chain::start(folder, &line("moved"));
+            let repeated = start_chain(folder, &line("moved"));
             for member in ["", "node-1", "node-2"] {
                 assert!(!moved.join(member).join("UNFINISHED-SEED").exists(), "{seed}: {step}");
             }
@@ -89,7 +90,7 @@ fn seeding_that_stops_at_any_step_can_be_repeated_and_replaces_no_other_chain() 
             "{seed}"
         );
     }
-    assert!(Chain::start(folder, "devnet --datadir original").has_receipt(&later));
+    assert!(start_chain(folder, "devnet --datadir original").has_receipt(&later));
 }
 
 #[test]
@@ -114,12 +115,12 @@ fn mark_applies_only_to_the_member_that_it_describes() {
     let output = fail_devnet(folder, "--restore backup --datadir seed");
     assert!(output.contains("0.6.0 did not finish: remove"), "{output}");
     rename("seed/.blockraft-seeding", "original/.blockraft-seeding");
-    assert!(Chain::start(folder, "devnet --restore backup --datadir original").has_receipt(&later));
+    assert!(start_chain(folder, "devnet --restore backup --datadir original").has_receipt(&later));
     assert!(!folder.join("original/.blockraft-seeding").exists());
 
     // A repetition with other flags keeps nothing of the first attempt.
     let line = "devnet --nodes 1 -b 0 --chain-id 9 --load-state state.json --datadir seed";
-    let repeated = Chain::start(folder, line);
+    let repeated = start_chain(folder, line);
     repeated.assert_loaded(&hashes);
     assert_eq!(repeated.rpc.call("eth_chainId", json!([])), "0x9");
     assert!(!folder.join("seed/node-2/genesis.json").exists());
@@ -131,7 +132,7 @@ fn chain_that_is_copied_over_an_unfinished_restore_starts() {
     let folder = dir.path();
     let (_, in_original) = create_original(folder);
     // Only a restored chain has a cluster name of its own.
-    let restored = Chain::start(folder, "devnet --datadir restored --restore backup");
+    let restored = start_chain(folder, "devnet --datadir restored --restore backup");
     let in_restored = restored.pay();
     restored.stop();
 
@@ -143,7 +144,7 @@ fn chain_that_is_copied_over_an_unfinished_restore_starts() {
                 Command::new("cp").args(["-a", source, "target"]).current_dir(folder).status();
             assert!(copy.unwrap().success());
 
-            let chain = Chain::start(folder, line);
+            let chain = start_chain(folder, line);
             assert!(chain.has_receipt(&hash), "{source}: {step}");
             chain.stop();
             fs::remove_dir_all(folder.join("target")).unwrap();
@@ -154,11 +155,11 @@ fn chain_that_is_copied_over_an_unfinished_restore_starts() {
 #[test]
 fn node_that_is_killed_during_a_load_mines_ordinary_blocks_again() {
     let dir = tempfile::tempdir().unwrap();
-    let start = || Chain::start(dir.path(), "dev --datadir chain -b 0.2");
+    let start = || start_chain(dir.path(), "dev --datadir chain -b 0.2");
     let mut chain = start();
     let state = json!({ "block": { "number": 900_000, "timestamp": 1 }, "accounts": {} });
     let dump = json!([hex::encode_prefixed(state.to_string())]);
-    let head = |chain: &Chain| parse_quantity(&chain.block("latest")["number"]);
+    let head = |chain: &TestNode| parse_quantity(&chain.block("latest")["number"]);
     let loader = RpcClient::localhost(chain.port);
     std::thread::scope(|scope| {
         scope.spawn(|| loader.call_raw("anvil_loadState", dump).unwrap_err());
@@ -178,7 +179,7 @@ fn node_that_is_killed_during_a_load_mines_ordinary_blocks_again() {
 #[test]
 fn block_of_a_client_during_a_load_lets_no_rollback_erase_the_accounts() {
     let dir = tempfile::tempdir().unwrap();
-    let chain = Chain::start(dir.path(), "dev --datadir chain -b 0");
+    let chain = start_chain(dir.path(), "dev --datadir chain -b 0");
     let holder = format!("0x{}", "5e".repeat(20));
     let account = json!({ "nonce": 0, "balance": "0x7", "code": "0x", "storage": {} });
     let block = json!({ "number": 10_000, "timestamp": 1 });

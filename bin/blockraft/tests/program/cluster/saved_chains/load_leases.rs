@@ -1,6 +1,6 @@
 //! Tests of the lease that a load holds on its pause of timed blocks.
 
-use super::*;
+use super::{start_chain, *};
 use crate::cluster::{harness::send_signal, upgrade::PREVIOUS_RELEASE};
 use std::thread::{self, JoinHandle};
 
@@ -69,7 +69,7 @@ async fn new_leader_ends_the_lease_of_a_frozen_member_whose_load_then_fails() {
 #[test]
 fn revert_during_a_load_fails_it_and_resumes_timed_blocks() {
     let dir = tempfile::tempdir().unwrap();
-    let chain = Chain::start(dir.path(), "dev -b 0.2");
+    let chain = start_chain(dir.path(), "dev -b 0.2");
     let snapshot = chain.rpc.call("evm_snapshot", json!([]));
     let load = begin_load(&format!("http://127.0.0.1:{}", chain.port), DISTANT_HEIGHT);
     assert_eq!(chain.rpc.call("evm_revert", json!([snapshot])), true);
@@ -86,7 +86,7 @@ fn set_head_and_empty_reorg_never_change_the_mining_mode() {
         ("dev -b 0", "anvil_reorg", json!([2, []]), "anvil_getAutomine"),
     ] {
         let dir = tempfile::tempdir().unwrap();
-        let chain = Chain::start(dir.path(), line);
+        let chain = start_chain(dir.path(), line);
         let mode = chain.rpc.call(mode_method, json!([]));
 
         let caller = RpcClient::localhost(chain.port);
@@ -140,7 +140,7 @@ async fn instant_blocks_resume_after_a_member_dies_during_a_reorg() {
 #[test]
 fn second_load_waits_for_the_first() {
     let dir = tempfile::tempdir().unwrap();
-    let chain = Chain::start(dir.path(), "dev -b 0.2");
+    let chain = start_chain(dir.path(), "dev -b 0.2");
     let other = format!("0x{}", "5e".repeat(20));
     let first = begin_load(&format!("http://127.0.0.1:{}", chain.port), 10_000);
     chain.rpc.call("anvil_loadState", load_params(11_000, &other));

@@ -1,7 +1,7 @@
 //! Tests of where loaded accounts are, and of what they cost.
 
-use super::*;
-use crate::cluster::upgrade::OLDEST_SUPPORTED_RELEASE;
+use super::{start_chain, *};
+use crate::{cluster::upgrade::OLDEST_SUPPORTED_RELEASE, test_node::TestNode};
 use alloy_primitives::keccak256;
 use blockraft_primitives::limits::ACCOUNT_EDIT_ENTRY_TARGET_BYTES;
 use blockraft_test_support::{WAIT_TIMEOUT, eventually};
@@ -20,7 +20,7 @@ fn state_with_code(height: u64, code_bytes: usize) -> Value {
     state
 }
 
-fn latest_balance(chain: &Chain) -> u64 {
+fn latest_balance(chain: &TestNode) -> u64 {
     parse_quantity(&chain.rpc.call("eth_getBalance", json!([PAYEE, "latest"])))
 }
 
@@ -30,7 +30,7 @@ fn root_of_the_last_loaded_block_covers_the_accounts_and_never_changes() {
         let dir = tempfile::tempdir().unwrap();
         let state = state_with_code(height, code_bytes);
         fs::write(dir.path().join("state.json"), state.to_string()).unwrap();
-        let chain = Chain::start(dir.path(), "anvil --state state.json");
+        let chain = start_chain(dir.path(), "anvil --state state.json");
         let loaded = chain.block("latest");
         let proof = chain.rpc.call("eth_getProof", json!([PAYEE, [], "latest"]));
         let root_node = hex::decode(proof["accountProof"][0].as_str().unwrap()).unwrap();
@@ -40,7 +40,7 @@ fn root_of_the_last_loaded_block_covers_the_accounts_and_never_changes() {
         chain.rpc.call("anvil_setBalance", json!([PAYEE, "0x9"]));
         chain.stop();
 
-        let chain = Chain::start(dir.path(), "anvil --load-state state.json");
+        let chain = start_chain(dir.path(), "anvil --load-state state.json");
         assert_eq!(chain.block("latest"), loaded);
         assert_eq!(latest_balance(&chain), 9);
     }
@@ -56,7 +56,7 @@ fn snapshots_share_loaded_accounts_and_unwinds_keep_them() {
             run(folder, &format!("snapshot save {name} --datadir chain")).unwrap();
             fs::metadata(folder.join(name)).unwrap().len()
         };
-        let chain = Chain::start(folder, "dev --datadir chain");
+        let chain = start_chain(folder, "dev --datadir chain");
         let before_load = chain.rpc.call("evm_snapshot", json!([]));
         chain.load(&state_with_code(height, CODE_BYTES));
         let bytes = backup_bytes("first");
@@ -65,7 +65,7 @@ fn snapshots_share_loaded_accounts_and_unwinds_keep_them() {
         chain.stop();
 
         for line in ["dev --datadir chain", "devnet -b 0 --datadir copy --restore second"] {
-            let chain = Chain::start(folder, line);
+            let chain = start_chain(folder, line);
             for (method, param, balance) in [
                 ("anvil_rollback", &json!(1), 3),
                 ("evm_revert", &snapshots[5], 3),
@@ -82,7 +82,7 @@ fn snapshots_share_loaded_accounts_and_unwinds_keep_them() {
 #[test]
 fn edits_that_exceed_a_frame_never_enter_the_log_of_a_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    let chain = Chain::start(dir.path(), "devnet --nodes 2 -b 0 --datadir net");
+    let chain = start_chain(dir.path(), "devnet --nodes 2 -b 0 --datadir net");
     let head = || parse_quantity(&chain.block("latest")["number"]);
     let code = |byte: u8| format!("0x{}", format!("{byte:02x}").repeat(1 << 20));
     let set_code =
@@ -125,7 +125,7 @@ fn edits_that_exceed_a_frame_never_enter_the_log_of_a_cluster() {
 #[tokio::test(flavor = "multi_thread")]
 async fn member_that_is_added_after_a_block_beyond_a_frame_catches_up() {
     let dir = tempfile::tempdir().unwrap();
-    let chain = Chain::start(dir.path(), "devnet --nodes 1 -b 0 --datadir net");
+    let chain = start_chain(dir.path(), "devnet --nodes 1 -b 0 --datadir net");
     let code = |byte: u8| format!("0x{}", format!("{byte:02x}").repeat(1 << 20));
     for byte in 1..=65 {
         chain.rpc.call("anvil_setCode", json!([Address::repeat_byte(byte), code(byte)]));
@@ -154,7 +154,7 @@ async fn member_that_is_added_after_a_block_beyond_a_frame_catches_up() {
 #[test]
 fn load_does_not_mine_the_pool_before_the_block_time() {
     let dir = tempfile::tempdir().unwrap();
-    let chain = Chain::start(dir.path(), "dev -b 3600");
+    let chain = start_chain(dir.path(), "dev -b 3600");
     chain.rpc.call("evm_mine", json!([]));
     let from = &chain.rpc.call("eth_accounts", json!([]))[0];
     let hash = chain.rpc.call("eth_sendTransaction", json!([{ "from": from, "to": PAYEE }]));
@@ -170,7 +170,7 @@ fn load_does_not_mine_the_pool_before_the_block_time() {
 #[test]
 fn timed_blocks_continue_between_small_loads() {
     let dir = tempfile::tempdir().unwrap();
-    let chain = Chain::start(dir.path(), "dev -b 1");
+    let chain = start_chain(dir.path(), "dev -b 1");
     let state = state_with_code(0, 0);
     wait_until("two blocks", || {
         chain.load(&state);
@@ -197,7 +197,7 @@ fn interval_mining_pauses_during_a_load_without_blocks() {
         fs::write(dir.path().join("state.json"), state.to_string()).unwrap();
         let gzip = Command::new("gzip").args(["-c", "state.json"]).current_dir(&dir).output();
 
-        let chain = Chain::start(dir.path(), "dev -b 0.01 --history full");
+        let chain = start_chain(dir.path(), "dev -b 0.01 --history full");
         let head = || parse_quantity(&chain.block("latest")["number"]);
         chain.rpc.call("anvil_loadState", json!([hex::encode_prefixed(gzip.unwrap().stdout)]));
         let loaded_at = head();

@@ -3,7 +3,8 @@
 
 use crate::{
     cluster::harness::{Devnet, blockraft_command, reserve_ports},
-    fork::harness::{DevNode, NodeClient},
+    fork::harness::{start_node, try_start_node},
+    test_node::NodeClient,
 };
 use blockraft_test_support::NodeProcess;
 use jsonrpsee::{core::client::ClientT, ws_client::WsClientBuilder};
@@ -106,10 +107,10 @@ async fn only_public_methods_are_served_without_the_access_key() {
         serde_json::from_str(include_str!("../../../../../../genesis/dev.json")).unwrap();
     genesis["config"]["blockraft"] = json!({ "development": true, "dialect": { "anvil": {} } });
     fs::write(folder.path().join("anvil.json"), genesis.to_string()).unwrap();
-    let upstream = DevNode::start(&folder, "anvil");
+    let upstream = start_node(&folder, "anvil");
     let fork = format!("--fork-url http://127.0.0.1:{}", upstream.port);
     for flags in ["", "--genesis anvil.json", &fork] {
-        assert_only_public_methods_are_open(&DevNode::start(
+        assert_only_public_methods_are_open(&start_node(
             &folder,
             &format!("dev --test-key {TEST_KEY} {flags}"),
         ))
@@ -124,7 +125,7 @@ async fn only_public_methods_are_served_without_the_access_key() {
 fn empty_access_key_fails_as_a_flag_and_warns_as_an_env_variable() {
     let folder = tempfile::tempdir().unwrap();
     for command in ["dev", "devnet"] {
-        let refusal = DevNode::try_start(&folder, &format!("{command} --test-key=")).err();
+        let refusal = try_start_node(&folder, &format!("{command} --test-key=")).err();
         assert!(refusal.is_some_and(|text| text.contains("a test key must have")), "{command}");
     }
     let port = reserve_ports(1);
