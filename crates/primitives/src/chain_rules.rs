@@ -4,8 +4,7 @@
 //! rules, and never which client the chain imitates.
 
 use crate::{
-    ClusterOptions,
-    cluster_options::RpcDialect,
+    ClusterOptions, RpcDialect,
     limits::{BLOB_TX_SIZE_MAX, TX_SIZE_MAX},
 };
 

@@ -22,8 +22,8 @@ pub use parser::with_decompressed_genesis;
 pub use unsupported_key_diagnostics::{GenesisDiagnostic, GenesisDiagnosticSeverity};
 
 use crate::{
-    ChainSpec, Hardfork, StateDiff, chain_spec::json_safe_config, cluster_options::ClusterOptions,
-    genesis_error::GenesisError, parse_json_value,
+    ChainSpec, ClusterOptions, GenesisError, Hardfork, StateDiff, chain_spec::json_safe_config,
+    parse_json_value,
 };
 use allocation::{builder::AllocationBuilder, workspace::memory_workspace};
 use alloy_consensus::{

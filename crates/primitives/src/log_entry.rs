@@ -8,12 +8,9 @@
 mod compact_encoding;
 
 use crate::{
-    DevCommandLogEntry, ForkBaseValue, PoolAdmissionId, Receipt, SettingsLogEntry, StateDiff,
-    Transaction,
-    compact_codec::{
-        CompactLogEntryDecoder, CompactLogEntryEncoder, LOG_ENTRY_VERSION_MAX,
-        LOG_ENTRY_VERSION_MIN, LogEntryDecodeError,
-    },
+    DevCommandLogEntry, ForkBaseValue, LOG_ENTRY_VERSION_MAX, LOG_ENTRY_VERSION_MIN,
+    LogEntryDecodeError, PoolAdmissionId, Receipt, SettingsLogEntry, StateDiff, Transaction,
+    compact_codec::{CompactLogEntryDecoder, CompactLogEntryEncoder},
     engine_log_entry::{
         ExecutedPayloadLogEntry, ForkchoiceEntry, NewHeadLogEntry, RlpNewHeadEntry,
         RlpPayloadEntry, SubmittedPayload,

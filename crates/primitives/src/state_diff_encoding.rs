@@ -1,8 +1,8 @@
 //! The compact encoding of a state diff, in block entries and in the records of test methods.
 
 use crate::{
-    Account, AccountChange, AccountDiff, SlotChange, StateDiff,
-    compact_codec::{CompactLogEntryDecoder, CompactLogEntryEncoder, LogEntryDecodeError},
+    Account, AccountChange, AccountDiff, LogEntryDecodeError, SlotChange, StateDiff,
+    compact_codec::{CompactLogEntryDecoder, CompactLogEntryEncoder},
 };
 use alloy_primitives::{B256, Bytes, KECCAK256_EMPTY};
 

@@ -1,8 +1,6 @@
 //! The storage encoding of transactions and receipts, written without intermediate copies.
 
-use crate::{
-    Receipt, Transaction, compact_codec::LogEntryDecodeError, impersonation::with_saved_hash,
-};
+use crate::{LogEntryDecodeError, Receipt, Transaction, impersonation::with_saved_hash};
 use alloy_consensus::{Eip658Value, TxEnvelope, transaction::Recovered};
 use alloy_eips::eip2718::{Decodable2718, Encodable2718};
 use alloy_primitives::{Address, B256, Bytes, Log};

@@ -7,7 +7,6 @@ use blockraft_primitives::ChainSpec;
 /// The base fee is elevated once it exceeds its normal level by this factor, which takes 24 full
 /// blocks.
 const ELEVATION_FACTOR: u64 = 16;
-
 /// The number of blocks for which a fee that was set limits admission. It bounds the headers that a
 /// starting member reads. Without load, any fee falls to the protocol's minimum much sooner.
 pub(crate) const SET_FEE_BLOCK_COUNT_MAX: u64 = 4096;

@@ -168,7 +168,7 @@ impl EventStream {
 
 #[cfg(test)]
 mod tests {
-    use crate::chaos::address_history::event_streams::{Exemption::*, RunCondition::*, *};
+    use super::{Exemption::*, RunCondition::*, *};
     use crate::chaos::{address_history::tests::history, timeline::tests::span};
 
     fn event(number: u8) -> ChainEvent {

@@ -165,9 +165,7 @@ fn exemption(
 
 #[cfg(test)]
 mod tests {
-    use crate::chaos::address_history::read_order::{
-        Exemption::*, MonotonicValue::*, ObservationSource::*, RunCondition::*, *,
-    };
+    use super::{Exemption::*, MonotonicValue::*, ObservationSource::*, RunCondition::*, *};
     use crate::chaos::{
         address_history::tests::history, cluster_samples::tests::SampledFault::*,
         timeline::tests::span,

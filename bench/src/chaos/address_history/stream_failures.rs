@@ -130,7 +130,7 @@ impl StreamFailure {
 
 #[cfg(test)]
 mod tests {
-    use crate::chaos::address_history::stream_failures::{Exemption::*, RunCondition::*, *};
+    use super::{Exemption::*, RunCondition::*, *};
     use crate::chaos::{
         address_history::tests::history, cluster_samples::tests::SampledFault::*,
         timeline::tests::span,

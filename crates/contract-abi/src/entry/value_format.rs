@@ -65,7 +65,7 @@ fn format_value(components: &[AbiParameter], value: &DynSolValue) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::entry::value_format::*;
+    use super::*;
 
     #[test]
     fn console_output_neutralises_control_and_bidi_characters() {

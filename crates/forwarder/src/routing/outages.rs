@@ -5,10 +5,7 @@
 //! misses it after the longest wait. It never withholds a read from a running primary: it only
 //! shortens the wait for the position.
 
-use super::{
-    ForwarderRouting, RoutedMember,
-    positions::{Coverage, ReadKind},
-};
+use super::{ForwarderRouting, ReadKind, RoutedMember, positions::Coverage};
 use crate::FAILOVER_TIMEOUT;
 use blockraft_rpc_transport::idempotent_requests::ReadScope;
 use std::time::Duration;

@@ -1,13 +1,12 @@
 //! Streams the accounts of a genesis file's `alloc`, and the slots within each account.
 
 use super::{
-    GenesisWorkspace,
+    GenesisError, GenesisWorkspace,
     allocation::builder::AllocationBuilder,
     json_values::{
         invalid_value, normalize_key_case, parse_number, strip_0x, truncate_for_message,
     },
 };
-use crate::genesis_error::GenesisError;
 use alloy_genesis::GenesisAccount;
 use alloy_primitives::{Address, B256, FixedBytes, hex};
 use serde::{

@@ -1,12 +1,11 @@
 //! Finds a few balances in a genesis file in one pass, without sorting or keeping its accounts.
 
 use super::{
-    ClusterGenesis,
+    ClusterGenesis, GenesisError,
     account_parser::{VisitorSeed, parse_padded_hex},
     json_values::parse_number,
     parser::{json_reader, with_decompressed_genesis},
 };
-use crate::genesis_error::GenesisError;
 use alloy_primitives::{Address, U256};
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;

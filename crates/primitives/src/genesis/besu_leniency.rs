@@ -1,7 +1,7 @@
 //! Accepts, with a warning, the genesis files that Besu reads and geth refuses.
 
-use super::{ClusterGenesis, account_parser::ShortAddresses, implied_hardforks};
-use crate::{PoaSchedule, genesis_error::GenesisError};
+use super::{ClusterGenesis, GenesisError, account_parser::ShortAddresses, implied_hardforks};
+use crate::PoaSchedule;
 use alloy_genesis::{ChainConfig, Genesis};
 use alloy_primitives::B256;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Reads the numbers and keys of a genesis file, and describes invalid values.
 
-use crate::genesis_error::GenesisError;
+use crate::GenesisError;
 use alloy_primitives::U256;
 use serde_json::value::RawValue;
 use std::{borrow::Cow, collections::BTreeMap};

@@ -3,14 +3,13 @@
 //! in `config`, where they are diagnosed later.
 
 use super::{
-    GenesisAllocation, GenesisWorkspace, POA_RULES_KEY,
+    GenesisAllocation, GenesisError, GenesisWorkspace, POA_RULES_KEY,
     account_parser::{AccountSink, AllocVisitor, ShortAddresses, VisitorSeed},
     json_values::{invalid_value, normalize_key_case, parse_number},
 };
 use crate::{
     DecompressingReader, JsonKeyPath,
     cluster_options::{NON_NUMERIC_OPTION_KEYS, NUMERIC_OPTION_KEYS},
-    genesis_error::GenesisError,
     hardfork::{SCHEDULABLE_HARDFORK_KEYS, blob_hardfork_names},
     parse_json, parse_json_value,
     text_encoding::decoding_text_reader,

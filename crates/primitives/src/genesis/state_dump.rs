@@ -2,12 +2,12 @@
 //! `init-state`.
 
 use super::{
-    ClusterGenesis, GenesisAllocation, GenesisWorkspace,
+    ClusterGenesis, GenesisAllocation, GenesisError, GenesisWorkspace,
     account_parser::{AccountSink, StorageVisitor, VisitorSeed, parse_padded_hex},
     json_values::{parse_number, truncate_for_message},
     parser,
 };
-use crate::{JsonKeyPath, cluster_options::ClusterOptions, genesis_error::GenesisError};
+use crate::{ClusterOptions, JsonKeyPath};
 use alloy_consensus::Header;
 use alloy_genesis::{Genesis, GenesisAccount};
 use alloy_primitives::{Address, B256, U256, keccak256};

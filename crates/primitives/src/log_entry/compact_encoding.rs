@@ -6,8 +6,8 @@
 
 use super::{BlockLogEntry, DroppedTransaction, TransactionDropReason, TxAdmissionBatch};
 use crate::{
-    PoolAdmissionId, Receipt,
-    compact_codec::{CompactLogEntryDecoder, CompactLogEntryEncoder, LogEntryDecodeError},
+    LogEntryDecodeError, PoolAdmissionId, Receipt,
+    compact_codec::{CompactLogEntryDecoder, CompactLogEntryEncoder},
     limits::{BLOCK_EVENT_LOG_BYTES_MAX, BLOCK_TX_COUNT_MAX},
     state_diff_encoding::{read_state_diff, write_state_diff},
     storage_encoding::decode_envelope,

@@ -127,7 +127,7 @@ fn verify_time_claims(claims: &JwtClaims, now: u64) -> Result<(), &'static str> 
 
 #[cfg(test)]
 mod tests {
-    use crate::context::jwt::*;
+    use super::*;
 
     const NOW: u64 = 1_700_000_000;
     const SECRET: JwtSecret = JwtSecret::new([7; 32]);
