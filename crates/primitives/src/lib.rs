@@ -14,6 +14,7 @@ mod account;
 mod allowlist;
 mod block;
 mod block_timing;
+mod chain_kind;
 mod chain_rules;
 mod chain_spec;
 mod cluster_options;
@@ -54,6 +55,7 @@ pub use block::{
     receipts_root, transactions_root, without_blob_sidecar,
 };
 pub use block_timing::BlockTiming;
+pub use chain_kind::{ChainKindFlags, LoggedChainKind, MemberChainKind, MemberMode};
 pub use chain_rules::{ChainRules, TxSelectionOrder};
 pub use chain_spec::{BlobLimits, ChainSpec};
 pub use cluster_options::{AnvilOptions, ClusterOptions, RpcDialect};
