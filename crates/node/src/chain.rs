@@ -43,7 +43,6 @@ use visible_position::{applied_visible_position, startup_visible_position};
 
 pub(crate) use block_builder::{BlockBuilder, BlockBuilderOptions, ParentStateAvailability};
 pub(crate) use block_replay::BlockReplayError;
-pub(crate) use chain_mode::BlockSourceMode;
 pub(crate) use system_contracts::missing_system_contracts;
 pub(crate) use trie::HeadStateTrie;
 
@@ -272,7 +271,6 @@ mod block_builder;
 mod block_capacity_estimate;
 mod block_replay;
 mod block_threads;
-mod chain_mode;
 mod chain_view_adapter;
 mod distributed_execution;
 mod engine_payloads;

@@ -1,10 +1,11 @@
 //! A member's configuration, grouped by the part that reads it.
 
-use crate::MemberAddresses;
+use crate::{MemberAddresses, chain::read_only_mode::has_imported_head};
 use alloy_primitives::Address;
-use blockraft_primitives::{ForkBaseValue, limits};
+use blockraft_primitives::{ChainKindFlags, ForkBaseValue, MemberChainKind, limits};
 use blockraft_raft::TransportSecurity;
 use blockraft_scheduler::{ExecutionDistributionPolicy, SenderRecoveryPolicy};
+use blockraft_storage::Store;
 use blockraft_txpool::LocalTxSubmissionRules;
 use blockraft_upstream::{EndpointUrl, UpstreamClient, UpstreamError, UpstreamOptions};
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
@@ -35,6 +36,19 @@ pub struct NodeServicesConfig {
     pub fork: PersistentForkOptions,
     /// The chain to follow, if any.
     pub follow_chain: FollowChainOptions,
+}
+
+impl NodeServicesConfig {
+    /// Returns the kind of chain that a member with this configuration runs on `store`.
+    pub(crate) fn chain_kind(&self, store: &Store) -> MemberChainKind {
+        let flags = ChainKindFlags {
+            serves_engine_api: self.rpc.has_engine_api,
+            serves_test_methods: self.development.is_some(),
+            has_upstream: !self.follow_chain.upstreams.is_empty(),
+        };
+        let logged = store.settings().logged_kind();
+        MemberChainKind::new(flags, &store.genesis().options, logged, has_imported_head(store))
+    }
 }
 
 /// The properties of a member's RPC server that its services depend on.

@@ -146,7 +146,7 @@ impl DevCommandService {
     /// Proposes a command to the log, if this node leads. Until the replicated settings say that
     /// this is a development chain, the caller is made to retry.
     async fn propose(&self, command: DevelopmentCommand) -> DevCommandLeaderResponse {
-        if !self.chain.store.settings().is_development_in_replicated_state() {
+        if !self.chain.store.settings().logged_kind().is_development {
             return DevCommandLeaderResponse::NotLeader;
         }
         let Some(command) =

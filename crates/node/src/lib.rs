@@ -12,7 +12,7 @@
 //!   predate version 5.
 //! - `sharing/`: sends execution and sender recovery to other members.
 //! - `chain/`: performs the steps of entries (`apply_log_entry.rs`), executes planned blocks,
-//!   prefetches state, keeps the trie; `chain_mode.rs` has the kind of chain.
+//!   prefetches state, keeps the trie.
 //! - `health/`: `peer_monitor.rs` polls the members into `peer_table.rs`; readiness, fitness to
 //!   lead, the cause of stopped writes, and the comparison of chains.
 //! - `membership/`: bootstraps a cluster, joins one, and changes its members.

@@ -8,7 +8,7 @@ mod storage;
 
 use crate::{
     NodeServicesConfig,
-    chain::{BlockBuilder, BlockSourceMode, ReplicatedChain},
+    chain::{BlockBuilder, ReplicatedChain},
     engine::EngineApiTask,
     error::{DevelopmentCommandError, NodeError},
     follow::UpstreamSources,
@@ -17,11 +17,10 @@ use crate::{
 use background_tasks::NodeTaskHandles;
 use blockraft_api::{AllowlistBackend, ClusterStatus, EngineApiCall, ForkOpener, RpcContext};
 use blockraft_primitives::{
-    DevelopmentCommand, DevelopmentCommandOutcome, FinalityHashes, NodeId,
+    DevelopmentCommand, DevelopmentCommandOutcome, FinalityHashes, MemberMode, NodeId,
     limits::ENGINE_CALL_QUEUE_LEN_MAX, node_number_from_raft_id,
 };
 use blockraft_raft::TaskSpawner;
-use blockraft_storage::Store;
 use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use raft::RaftService;
@@ -73,7 +72,8 @@ impl NodeServices {
         let spawner = TaskSpawner::default();
         let (builder, base_maintenance) = storage::open_storage(&config, &spawner).await?;
         let chain = builder.chain.clone();
-        let sources = UpstreamSources::open(&config.follow_chain, &chain).await?;
+        let kind = config.chain_kind(&chain.store);
+        let sources = UpstreamSources::open(&config.follow_chain, kind, &chain).await?;
         let persister = BlockPersistenceHandle::start(&config, &chain)?;
         let consensus =
             RaftService::start(&config, &chain, &persister.persistence, &spawner).await?;
@@ -136,7 +136,7 @@ impl NodeServices {
 
     /// Returns whether the chain is served read-only; see [`crate::is_read_only_chain`].
     pub fn is_read_only(&self) -> bool {
-        self.tasks.mode == BlockSourceMode::ReadOnly
+        self.tasks.kind.mode == MemberMode::ReadOnly
     }
 
     /// Returns the handles through which the RPC server reads the chain and submits transactions.
@@ -151,7 +151,7 @@ impl NodeServices {
 
     /// Returns the safe and the finalized block, if a consensus client chooses them.
     pub fn subscribe_finality(&self) -> Option<watch::Receiver<FinalityHashes>> {
-        (self.tasks.mode == BlockSourceMode::ConsensusClient)
+        (self.tasks.kind.mode == MemberMode::ConsensusClient)
             .then(|| self.chain.finality.subscribe())
     }
 
@@ -212,8 +212,8 @@ impl NodeServices {
             // The result locks the status, so it must be gone before the next wait.
             let ready = cluster.wait_for(is_ready).await.map(drop);
             // The rules for transactions depend on the replicated settings.
-            while self.tasks.mode == BlockSourceMode::Development
-                && !self.chain.store.settings().is_development_in_replicated_state()
+            while self.tasks.kind.mode == MemberMode::Development
+                && !self.chain.store.settings().logged_kind().is_development
             {
                 tokio::time::sleep(DEVELOPMENT_MODE_POLL_INTERVAL).await;
             }
@@ -291,15 +291,4 @@ impl NodeServices {
             ),
         }
     }
-}
-
-/// Returns the mode in which a node with this configuration runs a stored chain.
-fn chain_mode(config: &NodeServicesConfig, store: &Store) -> BlockSourceMode {
-    let has_upstream = !config.follow_chain.upstreams.is_empty();
-    BlockSourceMode::detect(
-        store,
-        config.rpc.has_engine_api,
-        config.development.is_some(),
-        has_upstream,
-    )
 }

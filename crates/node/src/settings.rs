@@ -6,7 +6,7 @@ mod unsupported_settings;
 mod zero_gas_price;
 
 use crate::{
-    chain::{BlockSourceMode, ReplicatedChain, missing_system_contracts},
+    chain::{ReplicatedChain, missing_system_contracts},
     clock,
     compat::unsupported_release,
     health::{
@@ -24,8 +24,8 @@ use alloy_consensus::Header;
 use blockraft_api::{AllowlistBackend, AllowlistChangeError, async_trait};
 use blockraft_primitives::{
     AllowlistChange, AllowlistError, Allowlists, BlockSourceChange, ClusterOptions, ClusterVersion,
-    LogEntry, NodeId, SettingsChange, SettingsEntryContent, SettingsError, SettingsLogEntry,
-    limits::NO_LEADER_TIMEOUT_MS, node_number_from_raft_id,
+    LogEntry, MemberMode, NodeId, SettingsChange, SettingsEntryContent, SettingsError,
+    SettingsLogEntry, limits::NO_LEADER_TIMEOUT_MS, node_number_from_raft_id,
 };
 use blockraft_raft::{PeerHandlerError, ProposeError};
 use blockraft_replica::AppliedEntryResult;
@@ -117,10 +117,6 @@ pub(crate) struct SettingsService {
     /// Held while a change is validated and committed, because an entry takes effect only if the
     /// settings have not changed since it was validated.
     pub(crate) change_lock: Arc<Mutex<()>>,
-    /// Whether this node turns its chain into a development chain, as `dev` and `anvil` do. A
-    /// member's genesis file alone must not: a replacement member with another file would open the
-    /// test methods of a running cluster.
-    pub(crate) enables_development: bool,
     /// The URLs of `--follow`.
     pub(crate) upstreams: Vec<Arc<UpstreamClient>>,
 }
@@ -205,7 +201,7 @@ impl SettingsService {
         let mut status = self.peers.raft.status();
         let mut backoff = MEMBER_PROBE_BACKOFF_MIN;
         let lacks_development =
-            |agreed: &ClusterOptions| self.enables_development && !agreed.development;
+            |agreed: &ClusterOptions| self.monitor.kind.enables_development && !agreed.development;
         let lacks_genesis =
             || store.settings().stored_form().genesis.as_ref().is_none_or(lacks_development);
         while lacks_genesis()
@@ -242,8 +238,8 @@ impl SettingsService {
 
     fn lacks_instance_id(&self) -> bool {
         let settings = self.chain.store.settings();
-        self.monitor.mode == BlockSourceMode::Development
-            && settings.is_development_in_replicated_state()
+        self.monitor.kind.mode == MemberMode::Development
+            && settings.logged_kind().is_development
             && settings.stored_form().instance_id.is_none()
     }
 
@@ -283,7 +279,7 @@ impl SettingsService {
     }
 
     fn block_producer(&self) -> BlockProducerKind {
-        BlockProducerKind::detect(&self.chain.store, self.monitor.mode)
+        BlockProducerKind::detect(&self.chain.store, self.monitor.kind)
     }
 
     /// Returns the reason why a change cannot work with the source of this chain's blocks, if there
@@ -357,7 +353,7 @@ impl SettingsService {
         let store = &self.chain.store;
         let agreed = store.settings().stored_form().genesis.clone();
         let mut options = agreed.unwrap_or_else(|| store.genesis().replicated_options());
-        options.development |= self.enables_development;
+        options.development |= self.monitor.kind.enables_development;
         options
     }
 
@@ -368,7 +364,7 @@ impl SettingsService {
             upgrade.time =
                 self.chain.store.development_state().controls.next_block_timestamp(now_ms, head, 0);
             // Payloads install no contracts, so the record must name only the hardforks.
-            if self.monitor.mode == BlockSourceMode::ConsensusClient {
+            if self.monitor.kind.mode == MemberMode::ConsensusClient {
                 change
                     .forks
                     .extend(upgrade.missing_activations(self.chain.store.settings().spec(), head));

@@ -19,7 +19,8 @@ pub use hardfork_upgrade::HardforkUpgrade;
 
 use crate::{
     AllowlistChange, AllowlistError, Allowlists, ChainSpec, ClusterGenesis, ClusterOptions,
-    ClusterVersion, GenesisError, LeadershipTable, ReplicatedPoaRules, hardfork, limits,
+    ClusterVersion, GenesisError, LeadershipTable, LoggedChainKind, ReplicatedPoaRules, hardfork,
+    limits,
 };
 use alloy_consensus::Header;
 use serde::{Deserialize, Serialize};
@@ -282,30 +283,18 @@ impl ReplicatedSettings {
         self.record.version
     }
 
-    /// Returns whether blocks come from another chain. The cluster then builds none.
-    pub fn is_following_upstream(&self) -> bool {
-        self.record.source == ReplicatedBlockSource::Following
+    /// Returns the kind of chain that the log records.
+    pub fn logged_kind(&self) -> LoggedChainKind {
+        let is_development = self.record.genesis.as_ref().is_some_and(|agreed| agreed.development);
+        LoggedChainKind { source: self.record.source, is_development }
     }
 
-    /// Returns the height of the last block imported from a followed chain, if the cluster has
-    /// since taken over building its blocks.
-    pub fn last_followed_height(&self) -> Option<u64> {
-        self.record.source.taken_over_at()
-    }
-
-    /// Returns whether this member considers the chain a development chain, on which test methods
-    /// may change accounts, time and block production.
+    /// Returns the options before any change of settings: those that the members have agreed on.
     ///
-    /// Until the log has the members' genesis options, the local genesis file decides. Replicated
-    /// outcomes must therefore use [`Self::is_development_in_replicated_state`].
-    pub fn is_development_in_local_view(&self) -> bool {
-        self.default_options.development
-    }
-
-    /// Returns whether the log records that this is a development chain. All members get the same
-    /// result, so replicated code may call it.
-    pub fn is_development_in_replicated_state(&self) -> bool {
-        self.record.genesis.is_some() && self.is_development_in_local_view()
+    /// Until the log has them, they come from this member's genesis file. Replicated outcomes must
+    /// therefore take the kind of chain from [`Self::logged_kind`].
+    pub fn default_options(&self) -> &ClusterOptions {
+        &self.default_options
     }
 
     /// Returns the allowlists that this member enforces as leader: the agreed ones, or those of its
@@ -558,7 +547,7 @@ impl ReplicatedSettings {
             if !upgrade.includes_hardfork(&upgrade.key) {
                 return Err(SettingsError::UnknownHardfork { key: upgrade.key.clone() });
             }
-            if self.is_following_upstream() {
+            if self.logged_kind().is_following() {
                 return Err(SettingsError::FollowingUpstream);
             }
         }

@@ -42,7 +42,7 @@ impl BaseFeeHistory {
 
         // Only test methods set fees, so other chains need no earlier header.
         let mut blocks = recent_block_fees(chain);
-        let last = if settings.is_development_in_local_view() { blocks.next() } else { None };
+        let last = if settings.default_options().development { blocks.next() } else { None };
         let genesis_fee = genesis.header.base_fee_per_gas.unwrap_or(0);
         let levels = match last {
             Some(last) => BaseFeeLevels::from_recent_blocks(once(last).chain(blocks), genesis_fee),
@@ -92,7 +92,7 @@ impl BaseFeeHistory {
 /// since one was set. Other chains queue lower caps too, and return `None`.
 pub fn minimum_admission_fee(chain: &impl ChainView) -> Option<u64> {
     let settings = chain.settings();
-    if !settings.is_development_in_local_view() {
+    if !settings.default_options().development {
         return None;
     }
 

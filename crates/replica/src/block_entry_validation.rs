@@ -63,7 +63,7 @@ pub(crate) fn validate_block_entry(
     // header field.
     let is_checked = version >= ClusterVersion::V2
         && settings.stored_form().genesis.is_some()
-        && !settings.is_development_in_replicated_state();
+        && !settings.logged_kind().is_development;
     if is_checked && let Some(field) = first_invalid_header_field(&settings, &head, header) {
         return reject(LogEntryRejection::invalid_block(
             header,

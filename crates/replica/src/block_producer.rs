@@ -23,7 +23,8 @@ use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_eips::eip1559::MIN_PROTOCOL_BASE_FEE;
 use alloy_primitives::Bytes;
 use blockraft_primitives::{
-    BlockLogEntry, BlockTiming, ClusterVersion, LogEntry, NodeId, Transaction, TxAdmissionBatch,
+    BlockLogEntry, BlockTiming, ClusterVersion, LogEntry, MemberChainKind, NodeId, Transaction,
+    TxAdmissionBatch,
     limits::{BLOCK_BUILD_BUDGET_MS_MAX, BLOCK_BUILD_BUDGET_MS_MIN},
 };
 use blockraft_scheduler::ExecutionDistributionPolicy;
@@ -40,8 +41,7 @@ pub struct BlockProducer<C> {
     /// This member's node number, which its blocks record.
     member_number: NodeId,
     local_options: LocalBlockOptions,
-    /// Whether this member is configured to follow another chain.
-    has_upstream: bool,
+    kind: MemberChainKind,
     /// Whether a block may be built directly from a transaction batch that has not entered the
     /// pool.
     allows_instant_blocks: bool,
@@ -82,15 +82,16 @@ struct BlockProducerStepContext<'a, V, C> {
 }
 
 impl<C> BlockProducer<C> {
-    /// Creates the producer of a member that starts at `now`. Unless `builds_blocks` is set, it
-    /// only admits transactions.
+    /// Creates the producer of a member that starts at `now`. While the blocks of its `kind` of
+    /// chain come from elsewhere, it only admits transactions.
     pub fn new(
         chain: &impl ChainView,
         now: ClockReading,
         member_number: NodeId,
         local_options: LocalBlockOptions,
-        builds_blocks: bool,
+        kind: MemberChainKind,
     ) -> Self {
+        let builds_blocks = kind.may_build_blocks();
         let head = parent_ref_of(&chain.head());
         let leader = LeaderStateMachine::new(0, head).with_start_delay();
         let timing = if builds_blocks { Some(BlockTiming::default()) } else { None };
@@ -99,7 +100,7 @@ impl<C> BlockProducer<C> {
             leader: if builds_blocks { leader } else { leader.without_block_production() },
             member_number,
             local_options,
-            has_upstream: false,
+            kind,
             allows_instant_blocks: true,
             started_at_unix_ms: now.unix_ms,
             term: None,
@@ -117,12 +118,6 @@ impl<C> BlockProducer<C> {
             next_submission_id: 0,
             expiry_tracker: PoolExpiryTracker::default(),
         }
-    }
-
-    /// Sets whether this member is configured to follow another chain. It then builds no block
-    /// until the cluster takes over block production.
-    pub fn with_upstream(self, has_upstream: bool) -> Self {
-        Self { has_upstream, ..self }
     }
 
     /// Sets how this member shares the execution of blocks. The owners of partitions take
@@ -179,7 +174,7 @@ impl<C> BlockProducer<C> {
             }
             BlockProducerInput::CaughtUp { term, is_fit } => {
                 // The barrier may have applied the entry that begins following.
-                if chain.settings().is_following_upstream() {
+                if chain.settings().logged_kind().is_following() {
                     self.report_chain_changes(cx);
                 }
                 self.on_fitness(cx, is_fit);
@@ -399,7 +394,7 @@ impl<C> BlockProducer<C> {
         let needs_hardfork_block = self.hardfork_timestamp > Some(tip.header.timestamp);
         let head = parent_ref_of(&tip.header);
         let mut requested_block_count = tip.blocks_to_mine.max(needs_hardfork_block.into());
-        if cx.chain.settings().expects_upstream_blocks(self.has_upstream) {
+        if self.kind.expects_upstream_blocks(cx.chain.settings().logged_kind()) {
             timing.mines_on_demand = true;
             requested_block_count = 0;
         }

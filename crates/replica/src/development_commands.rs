@@ -36,7 +36,7 @@ impl DevChainTip {
     pub fn read(chain: &impl ChainView) -> Self {
         // Without the lock, the old count could be paired with the new head, and one block too many
         // would be mined.
-        let _pool = chain.settings().is_development_in_replicated_state().then(|| chain.pool());
+        let _pool = chain.settings().logged_kind().is_development.then(|| chain.pool());
         let development = chain.development_state();
         let blocks_to_mine = pending_mining_count(&development.controls);
         Self {
@@ -143,7 +143,7 @@ pub(crate) fn development_entry_steps(
         head,
         state_before,
     };
-    let refusal = if chain.settings().is_development_in_replicated_state() {
+    let refusal = if chain.settings().logged_kind().is_development {
         unwind_refusal_reason(chain, &command)
     } else {
         Some(

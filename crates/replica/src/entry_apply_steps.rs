@@ -441,7 +441,7 @@ impl UnwindChainStep {
             None => {
                 // The upstream of a followed chain keeps the pool.
                 let returning_blocks =
-                    removed_blocks.iter().filter(|_| !settings.is_following_upstream());
+                    removed_blocks.iter().filter(|_| !settings.logged_kind().is_following());
                 let returned =
                     returning_blocks.flat_map(|block| block.transactions.iter().cloned());
                 pool.unwind(position.index, returned.collect(), account_of, &rules)

@@ -18,7 +18,7 @@ pub(crate) fn instant_block_entry_step(
     position: RaftLogPosition,
     entry: Box<InstantBlockLogEntry>,
 ) -> Result<LogEntryApplyStep, ReplicaError> {
-    let rejection = if chain.settings().is_following_upstream() {
+    let rejection = if chain.settings().logged_kind().is_following() {
         Some(LogEntryRejection::WrongBlockSource)
     } else {
         block_entry_validation::validate_block_entry(chain, &entry.block)?

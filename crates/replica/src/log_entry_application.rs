@@ -228,8 +228,10 @@ fn replicated_state_checksum(chain: &impl ChainView) -> u64 {
 /// imported from an upstream.
 fn is_allowed_by_block_source(chain: &impl ChainView, entry: &LogEntry) -> bool {
     match entry {
-        LogEntry::Block(_) | LogEntry::Development(_) => !chain.settings().is_following_upstream(),
-        LogEntry::NewHead(_) => chain.settings().last_followed_height().is_none(),
+        LogEntry::Block(_) | LogEntry::Development(_) => {
+            !chain.settings().logged_kind().is_following()
+        }
+        LogEntry::NewHead(_) => chain.settings().logged_kind().taken_over_at().is_none(),
         _ => true,
     }
 }

@@ -39,7 +39,7 @@ pub fn forecast_block_attributes(
     let mut attributes =
         next_block_attributes(chain, local, parent, &overrides, time, Bytes::new());
 
-    let is_following = chain.settings().is_following_upstream();
+    let is_following = chain.settings().logged_kind().is_following();
     if is_following && BlockProposer::from_header(&head).is_some() {
         // The upstream is a cluster, whose leader chooses all other values as this one would.
         attributes.fee_recipient = head.beneficiary;
@@ -67,7 +67,7 @@ pub(crate) fn next_block_attributes(
     let controls = overrides.controls();
 
     let mut timestamp = time.timestamp;
-    if settings.is_development_in_replicated_state() || chain.is_forked_chain() {
+    if settings.logged_kind().is_development || chain.is_forked_chain() {
         let block_time_ms = NextBlockOptions::read(chain, local).cluster_options.block_time_ms;
         let earliest = earliest_block_timestamp(parent.timestamp, block_time_ms);
         timestamp = controls.next_block_timestamp(time.now_ms, parent, earliest);

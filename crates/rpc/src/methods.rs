@@ -106,7 +106,7 @@ pub(crate) fn register(
     // methods.
     let builds_test_blocks = config.builds_test_blocks
         || has_test_methods
-        || api.store.settings().is_development_in_local_view();
+        || api.store.settings().default_options().development;
     let mut module = MethodRegistry::default();
     module.provide_service(api);
     module.provide_service(filters.clone());

@@ -162,7 +162,7 @@ impl FollowingClusterSimulation {
             let entry = SettingsLogEntry { after, content: SettingsEntryContent::Source(change) };
             self.log.push(LogEntry::Settings(entry.into()).encode());
             self.apply_remaining_log(0)?;
-            if self.members[0].settings().is_following_upstream() != hash.is_zero() {
+            if self.members[0].settings().logged_kind().is_following() != hash.is_zero() {
                 return Err(format!("a take-over at {hash} has the wrong effect").into());
             }
         }
@@ -252,7 +252,7 @@ impl FollowingClusterSimulation {
         self.apply_remaining_log(member)?;
         let chain = &self.members[member];
         let mut entries = leader.run_producer(chain, now)?;
-        if chain.settings().is_following_upstream() {
+        if chain.settings().logged_kind().is_following() {
             entries.extend(leader.step_follower(chain, &self.upstream, self.now, &mut self.rng));
         }
         self.log.extend(entries.iter().map(LogEntry::encode));
@@ -274,7 +274,7 @@ impl FollowingClusterSimulation {
                 match event {
                     ChainEvent::BlocksRemoved(_) => self.summary.reorg_count += 1,
                     ChainEvent::BlockAdded(block)
-                        if chain.settings().is_following_upstream()
+                        if chain.settings().logged_kind().is_following()
                             && !self.upstream.valid_block_hashes.contains(&block.hash()) =>
                     {
                         return Err(format!("entry {index} shows an invalid block").into());

@@ -92,7 +92,7 @@ impl SimulatedNode {
         proposed: &LogEntry,
         ctx: &mut NodeEventContext<'_>,
     ) {
-        if !(self.chain.settings().is_development_in_replicated_state()
+        if !(self.chain.settings().logged_kind().is_development
             && ctx.is_injecting_faults
             && self.raft.is_leader())
         {

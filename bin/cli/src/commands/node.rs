@@ -393,7 +393,7 @@ fn standalone_node_id(datadir: &Path, has_upstream: bool) -> anyhow::Result<Opti
         return Ok(None);
     }
     let store = datadir::open_store_when_unlocked(datadir, StoreOptions::default())?;
-    let is_foreign = has_upstream || !store.settings().stored_form().source.is_unrecorded();
+    let is_foreign = has_upstream || store.settings().logged_kind().has_followed();
     let is_standalone =
         is_read_only_chain(&store) || (is_foreign && is_new_or_single_member(&store)?);
     Ok(is_standalone.then(|| node_number_from_raft_id(store.identity().node_id)))

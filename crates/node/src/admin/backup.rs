@@ -7,12 +7,9 @@
 //! connection ends.
 
 use super::socket_protocol::{self, OperatorRequestError, UnixSocketPath};
-use crate::{
-    chain::BlockSourceMode,
-    health::readiness_faults::{ActiveReadinessFaults, ReadinessFault},
-};
+use crate::health::readiness_faults::{ActiveReadinessFaults, ReadinessFault};
 use blockraft_api::ClusterStatus;
-use blockraft_primitives::limits::OPERATOR_REQUEST_BYTES_MAX;
+use blockraft_primitives::{MemberChainKind, MemberMode, limits::OPERATOR_REQUEST_BYTES_MAX};
 use blockraft_storage::{
     Store,
     state_transfer::{
@@ -140,7 +137,7 @@ impl BackupSource for LiveBackupSource {
 /// Serves backups on the operator's socket, unless this member lags or its data may be wrong.
 pub(crate) struct BackupService {
     pub(crate) store: Store,
-    pub(crate) mode: BlockSourceMode,
+    pub(crate) kind: MemberChainKind,
     pub(crate) faults: ActiveReadinessFaults,
     pub(crate) cluster_status: watch::Receiver<ClusterStatus>,
 }
@@ -155,8 +152,8 @@ impl BackupService {
         let donor =
             Arc::new(spawn_blocking(move || store.state_transfer_donor().for_backup()).await?);
         let has_consensus_client =
-            matches!(self.mode, BlockSourceMode::ConsensusClient | BlockSourceMode::Follower)
-                || self.store.settings().is_following_upstream();
+            matches!(self.kind.mode, MemberMode::ConsensusClient | MemberMode::Follower)
+                || self.store.settings().logged_kind().is_following();
         stream.write_u8(if has_consensus_client { HAS_CONSENSUS_CLIENT } else { 0 }).await?;
         // Falling behind later does no harm: the backup's position is fixed by its first request.
         let lag =

@@ -14,7 +14,7 @@ use crate::{
 };
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{
-    LogEntry, MonotonicMillis, NodeId, Transaction,
+    LogEntry, MemberChainKind, MonotonicMillis, NodeId, Transaction,
     limits::{BLOCK_ENTRY_BYTES_MAX, TX_SUBMISSION_QUEUE_LEN_MAX},
     node_number_from_raft_id,
 };
@@ -135,10 +135,8 @@ pub(crate) struct BlockProducerMessageQueue {
 /// The block producer's configuration on this member.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BlockProducerOptions {
-    /// Whether the producer may build blocks. Otherwise it only admits transactions.
-    pub(crate) builds_blocks: bool,
-    /// Whether this member is configured with an upstream chain to follow.
-    pub(crate) has_upstream: bool,
+    /// The kind of chain, which decides whether the producer builds blocks.
+    pub(crate) kind: MemberChainKind,
     /// The policy that decides when block execution is shared with other members.
     pub(crate) distribution: ExecutionDistributionPolicy,
 }
@@ -170,7 +168,7 @@ impl BlockProducerTask {
         builder: Arc<BlockBuilder>,
         raft: RaftNode,
         node_id: NodeId,
-        BlockProducerOptions { builds_blocks, has_upstream, distribution }: BlockProducerOptions,
+        BlockProducerOptions { kind, distribution }: BlockProducerOptions,
         fitness: Arc<LeaderFitness>,
         spawner: TaskSpawner,
         queue: &BlockProducerMessageQueue,
@@ -179,15 +177,8 @@ impl BlockProducerTask {
         let clock = fitness.block_clock();
         let proposer = node_number_from_raft_id(node_id);
         Self {
-            producer: BlockProducer::new(
-                &*chain,
-                clock.now(),
-                proposer,
-                chain.local_options,
-                builds_blocks,
-            )
-            .with_upstream(has_upstream)
-            .with_distributed_execution(distribution),
+            producer: BlockProducer::new(&*chain, clock.now(), proposer, chain.local_options, kind)
+                .with_distributed_execution(distribution),
             chain,
             builder,
             raft,

@@ -270,14 +270,14 @@ impl ReplicatedChain {
         let _pruning_guard = if to < from { Some(self.store.suspend_pruning()) } else { None };
         self.store.state_view_with_edits(to, None)?;
 
-        if self.store.settings().is_following_upstream() {
+        if self.store.settings().logged_kind().is_following() {
             tracing::info!(
                 from,
                 to,
                 "unwinding blocks after a reorganisation of the followed chain"
             );
             metrics::counter!("blockraft_follow_reorgs_total").increment(1);
-        } else if !self.store.settings().is_development_in_replicated_state() {
+        } else if !self.store.settings().logged_kind().is_development {
             tracing::info!(from, to, "unwinding blocks at the request of the consensus client");
             metrics::counter!("blockraft_engine_unwound_blocks_total").increment(from - to);
         }

@@ -116,7 +116,7 @@ pub(super) fn spec_for_external_block(
     header: &Header,
 ) -> Arc<ChainSpec> {
     let spec = settings.spec();
-    if !settings.is_following_upstream() {
+    if !settings.logged_kind().is_following() {
         return Arc::new(post_merge_spec(spec));
     }
     // The upstream is trusted for the height of the merge.
@@ -162,7 +162,7 @@ impl BlockBuilder {
     /// but cached for payloads.
     pub(crate) fn spec_for_external_block(&self, header: &Header) -> Arc<ChainSpec> {
         let settings = self.chain.store.settings();
-        if settings.is_following_upstream() {
+        if settings.logged_kind().is_following() {
             spec_for_external_block(&settings, header)
         } else {
             self.payload_spec()

@@ -56,7 +56,8 @@ impl HeadStateTrie {
         let mut cell = self.lock();
         let head = self.store.head();
         // The blocks of a followed chain become the head in batches.
-        let is_next = branch.payloads.is_empty() || self.store.settings().is_following_upstream();
+        let is_next =
+            branch.payloads.is_empty() || self.store.settings().logged_kind().is_following();
         if is_next && branch.committed_ancestor.1 == head.hash() {
             let blocks = branch.payloads.iter().map(|it| (it.header.hash(), &it.log_entry.diff));
             self.advance_to(&mut cell, blocks)?;

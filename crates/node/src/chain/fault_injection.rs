@@ -12,9 +12,7 @@ static WRONG_ROOT_BLOCK_NUMBER: LazyLock<Option<u64>> =
 
 /// Returns `root`, or a wrong state root if the fault is injected at block `number`.
 pub(super) fn maybe_corrupt_state_root(store: &Store, number: u64, root: B256) -> B256 {
-    if *WRONG_ROOT_BLOCK_NUMBER != Some(number)
-        || !store.settings().is_development_in_replicated_state()
-    {
+    if *WRONG_ROOT_BLOCK_NUMBER != Some(number) || !store.settings().logged_kind().is_development {
         return root;
     }
     tracing::warn!(

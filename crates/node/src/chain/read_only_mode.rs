@@ -6,14 +6,17 @@ use blockraft_storage::Store;
 use tokio::sync::mpsc;
 
 /// Returns whether the chain's last block was imported from another network, and the cluster
-/// neither follows that network nor has taken it over. A genesis with `config.blockraft` belongs to
-/// a cluster, unless it defines a proof-of-authority chain.
+/// neither follows that network nor has taken it over.
 pub fn is_read_only_chain(store: &Store) -> bool {
+    !store.settings().logged_kind().has_followed() && has_imported_head(store)
+}
+
+/// Returns whether the chain's last block was imported from another network. A genesis with
+/// `config.blockraft` belongs to a cluster, unless it defines a proof-of-authority chain.
+pub(crate) fn has_imported_head(store: &Store) -> bool {
     let genesis = store.genesis();
     let head = store.head();
-    if !store.settings().stored_form().source.is_unrecorded()
-        || head.number <= genesis.header.number
-    {
+    if head.number <= genesis.header.number {
         return false;
     }
     let is_of_cluster = if genesis.has_poa_rules {

@@ -65,9 +65,9 @@ impl UpstreamFollowTask {
     pub(crate) async fn run(self) {
         let FollowService { chain, peers, sources, .. } = &*self.service;
         let mut raft = peers.raft.status();
-        let is_taken_over = || chain.store.settings().last_followed_height().is_some();
+        let is_taken_over = || chain.store.settings().logged_kind().taken_over_at().is_some();
         // A member without a URL has work only once the log says that the cluster follows.
-        while !sources.has_url() && chain.store.settings().stored_form().source.is_unrecorded() {
+        while !sources.has_url() && !chain.store.settings().logged_kind().has_followed() {
             sleep(FOLLOW_MODE_POLL_INTERVAL).await;
         }
         while !is_taken_over() {
@@ -92,7 +92,7 @@ impl UpstreamFollowTask {
             }
         }
         if let Some(number) =
-            chain.store.settings().last_followed_height().filter(|_| sources.has_url())
+            chain.store.settings().logged_kind().taken_over_at().filter(|_| sources.has_url())
         {
             warn_of_unused_follow_flag(number);
         }
@@ -117,7 +117,7 @@ impl UpstreamFollowTask {
             import_error: None,
         };
         let mut transitions_due = Some(Duration::ZERO);
-        while chain.store.settings().is_following_upstream() {
+        while chain.store.settings().logged_kind().is_following() {
             if transitions_due.is_some_and(|due| due <= term.clock.elapsed()) {
                 transitions_due = self.service.record_new_transitions().await.err().map(|reason| {
                     tracing::warn!("cannot apply the genesis file's new `config.transitions` yet, will retry: {reason}");

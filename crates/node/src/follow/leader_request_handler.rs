@@ -64,7 +64,8 @@ impl FollowService {
     /// Returns whether the cluster follows another chain, or this member is configured to start
     /// following one.
     pub(crate) fn is_following(&self) -> bool {
-        self.chain.store.settings().expects_upstream_blocks(self.sources.has_url())
+        let logged = self.chain.store.settings().logged_kind();
+        self.settings.monitor.kind.expects_upstream_blocks(logged)
     }
 
     /// Decodes another member's [`FollowModeLeaderRequest`], and returns the encoded response.

@@ -18,7 +18,8 @@ pub(crate) fn resolve_inherited_take_over(
     store: &Store,
 ) -> Result<(), NodeError> {
     let settings = store.settings();
-    let Some(number) = settings.last_followed_height().filter(|_| store.is_take_over_inherited())
+    let Some(number) =
+        settings.logged_kind().taken_over_at().filter(|_| store.is_take_over_inherited())
     else {
         return Ok(store.clear_inherited_take_over()?);
     };

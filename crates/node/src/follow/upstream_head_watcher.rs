@@ -6,7 +6,7 @@ use alloy_consensus::Header;
 use alloy_eips::{BlockNumHash, BlockNumberOrTag};
 use alloy_primitives::{B256, Bytes, U64, U256};
 use blockraft_api::BadBlockCache;
-use blockraft_primitives::{MonotonicMillis, PoaGenesisTransition};
+use blockraft_primitives::{MemberChainKind, MonotonicMillis, PoaGenesisTransition};
 use blockraft_replica::{
     BlockProposer, FALLBACK_FINALITY_DEPTH, HeadPollTimer, UpstreamFinalityTag,
     UpstreamFinalityTags,
@@ -129,13 +129,14 @@ impl UpstreamSources {
     /// apply.
     pub(crate) async fn open(
         options: &FollowChainOptions,
+        kind: MemberChainKind,
         chain: &ReplicatedChain,
     ) -> Result<Self, NodeError> {
         let store = &chain.store;
         let settings = store.settings();
         let head = store.head();
         let added_transitions = options.poa_transitions.clone();
-        let is_following = settings.expects_upstream_blocks(!options.upstreams.is_empty());
+        let is_following = kind.expects_upstream_blocks(settings.logged_kind());
         let mut added = added_transitions
             .iter()
             .filter(|it| !settings.stored_form().foreign.transitions.contains(it));
@@ -153,7 +154,7 @@ impl UpstreamSources {
             forwarder: None,
             changed: Arc::default(),
         };
-        if let Some(number) = store.settings().last_followed_height() {
+        if let Some(number) = store.settings().logged_kind().taken_over_at() {
             if !options.upstreams.is_empty() {
                 warn_of_unused_follow_flag(number);
             }

@@ -128,9 +128,9 @@ impl PeerMonitor {
     /// Returns whether a log entry may unwind blocks of this chain.
     pub(crate) fn can_unwind(&self) -> bool {
         let store = &self.chain.store;
-        !self.mode.builds_blocks()
-            || store.settings().is_following_upstream()
-            || store.settings().is_development_in_replicated_state()
+        !self.kind.builds_all_blocks()
+            || store.settings().logged_kind().is_following()
+            || store.settings().logged_kind().is_development
             || store.unwind_count() > 0
     }
 }

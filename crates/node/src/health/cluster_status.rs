@@ -16,12 +16,12 @@ use super::{
     },
     write_stop::record_write_stop_metric,
 };
-use crate::chain::{BlockSourceMode, ReplicatedChain};
+use crate::chain::ReplicatedChain;
 use blockraft_api::{
     ChainFollowStatus, ClusterStatus, MemberStatus, MiningPause, NodeRole, SyncBlockRange,
     WriteStop, WriteStopCause,
 };
-use blockraft_primitives::{NodeId, node_number_from_raft_id};
+use blockraft_primitives::{MemberMode, NodeId, node_number_from_raft_id};
 use blockraft_raft::{PeerTransport, RaftStatus};
 use blockraft_replica::BlockProposer;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -135,7 +135,7 @@ impl ClusterStatusTask {
         status.warning = self.warning(&status);
         status.mining_pause = MiningPause::from_state(&self.chain.store.development_state());
         let awaits_upstream =
-            self.chain.store.settings().expects_upstream_blocks(self.monitor.has_upstream);
+            self.monitor.kind.expects_upstream_blocks(self.chain.store.settings().logged_kind());
         if awaits_upstream
             && status.follow.is_none()
             && !BlockProposer::is_cluster_block(&self.chain.store.head())
@@ -151,7 +151,7 @@ impl ClusterStatusTask {
         }
 
         status.not_dialled = members_not_dialled(raft, &self.monitor.peers.transport);
-        status.write_stop = if self.monitor.mode == BlockSourceMode::ReadOnly {
+        status.write_stop = if self.monitor.kind.mode == MemberMode::ReadOnly {
             Some(WriteStop::read_only())
         } else {
             let command_index = self.chain.store.development_state().last_change_log_index;
@@ -208,7 +208,7 @@ impl ClusterStatusTask {
     fn follow_status(&self) -> Option<ChainFollowStatus> {
         let up = || metrics::gauge!("blockraft_follow_upstream_up");
         let lag = || metrics::gauge!("blockraft_follow_lag_blocks");
-        if !self.chain.store.settings().is_following_upstream() {
+        if !self.chain.store.settings().logged_kind().is_following() {
             if self.status_sender.borrow().follow.is_some() {
                 // A series cannot be removed, and 0 would raise the alert after a take-over.
                 up().set(f64::NAN);

@@ -18,7 +18,7 @@ use super::{
     write_stop::WriteImpediments,
 };
 use crate::{
-    chain::{BlockSourceMode, ReplicatedChain, persister::PersistenceService},
+    chain::{ReplicatedChain, persister::PersistenceService},
     clock::{BlockTimestampClock, WallClockSample},
     peers::wire_messages,
 };
@@ -196,7 +196,7 @@ impl LeaderFitness {
             voters.map(|voter| self.monitor.poll_peer(voter.id)).collect();
         // Before a new cluster's first block, any voter may be the one with a URL to follow.
         let is_new = self.chain.store.head_number() == self.chain.store.genesis().header.number
-            && self.chain.store.settings().stored_form().source.is_unrecorded();
+            && !self.chain.store.settings().logged_kind().has_followed();
         while (is_new
             || !self.compare_clocks(
                 &raft,
@@ -287,7 +287,7 @@ impl LeaderFitness {
         let is_confirmed =
             self.monitor.lock_table().comparison.is_confirmed_by_majority(&raft.membership_view());
         let follow =
-            self.monitor.follow_status().filter(|_| store.settings().is_following_upstream());
+            self.monitor.follow_status().filter(|_| store.settings().logged_kind().is_following());
         let impediments = self.monitor.lock_table().local_impediments;
         let cluster = cluster.still_valid_at(Instant::now(), point.number);
         let readiness = probe.wants_readiness.then(|| {
@@ -308,7 +308,7 @@ impl LeaderFitness {
             leads: cluster.leader == Some(cluster.node_id),
             history: StateHistoryRange::from_store(store),
             leaderships: self.monitor.leadership_digest(),
-            has_upstream: self.monitor.has_upstream,
+            has_upstream: self.monitor.kind.has_upstream,
             follow,
             block_hash: probe.block.and_then(|number| self.monitor.local_block_hash(number)),
             point_at: probe
@@ -372,7 +372,7 @@ impl LeaderFitness {
         let others = self.monitor.lock_table().voter_upstream_flags(&raft);
         let missing = "other members follow another chain, but this one has no --follow: restart \
                        it with that flag";
-        let reason = match (store.settings().stored_form().source, self.monitor.has_upstream) {
+        let reason = match (store.settings().logged_kind().source, self.monitor.kind.has_upstream) {
             (ReplicatedBlockSource::Following, false) => {
                 others.contains(&(true, true)).then_some(missing)
             }
@@ -399,9 +399,9 @@ impl LeaderFitness {
         let store = &self.chain.store;
         let settings = store.settings();
         let head = store.head();
-        let mode = self.monitor.mode;
-        if matches!(mode, BlockSourceMode::ConsensusClient | BlockSourceMode::ReadOnly)
-            || settings.expects_upstream_blocks(self.monitor.has_upstream)
+        let kind = self.monitor.kind;
+        if !kind.may_build_blocks()
+            || kind.expects_upstream_blocks(settings.logged_kind())
             || settings.spec().is_london_active_at_block(head.number + 1)
         {
             return None;

@@ -12,12 +12,12 @@ use super::{
     sync_state::{LEADER_RESPONSE_TTL, LeaderProgressResponse, MemberSyncProgress},
 };
 use crate::{
-    chain::{BlockSourceMode, ReplicatedChain},
+    chain::ReplicatedChain,
     peers::{PeerClient, PeerRequestError},
 };
 use blockraft_api::ChainFollowStatus;
 use blockraft_membership::{ChainDivergenceDetector, PeerClockSample};
-use blockraft_primitives::{NodeId, node_number_from_raft_id};
+use blockraft_primitives::{MemberChainKind, NodeId, node_number_from_raft_id};
 use blockraft_raft::RaftStatus;
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
@@ -38,9 +38,7 @@ const SYNCING_LEADER_PROBE_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(crate) struct PeerMonitor {
     pub(crate) chain: Arc<ReplicatedChain>,
-    pub(crate) mode: BlockSourceMode,
-    /// Whether this member has a URL to follow.
-    pub(crate) has_upstream: bool,
+    pub(crate) kind: MemberChainKind,
     pub(crate) peers: PeerClient,
     /// Raft's status. When both are held, the peer table is locked before this is borrowed.
     pub(crate) raft: watch::Receiver<RaftStatus>,
@@ -67,8 +65,7 @@ pub(crate) enum HealthProbeError {
 impl PeerMonitor {
     pub(crate) fn new(
         chain: Arc<ReplicatedChain>,
-        mode: BlockSourceMode,
-        has_upstream: bool,
+        kind: MemberChainKind,
         peers: PeerClient,
         faults: ActiveReadinessFaults,
     ) -> Self {
@@ -76,8 +73,7 @@ impl PeerMonitor {
         let last_round_started_at = watch::Sender::new(Instant::now());
         let monitor = Self {
             chain,
-            mode,
-            has_upstream,
+            kind,
             peers,
             raft,
             faults,

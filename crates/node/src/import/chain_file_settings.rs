@@ -39,7 +39,7 @@ pub(super) fn encode_settings_record(
     // Without signers or Paris, only this height shows where the rules of the merge begin.
     let adopted_take_over =
         local.adopted_take_over.filter(|_| lacks_paris && spec.poa_schedule().is_none());
-    let has_moved_rules = match settings.last_followed_height() {
+    let has_moved_rules = match settings.logged_kind().taken_over_at() {
         Some(height) => end > height && (is_changed || spec.poa_schedule().is_none()),
         None => is_changed && lacks_paris,
     };
@@ -49,7 +49,7 @@ pub(super) fn encode_settings_record(
         return Ok(None);
     }
     let changes = effective_changes(store)?;
-    let source = if settings.is_following_upstream() {
+    let source = if settings.logged_kind().is_following() {
         ReplicatedBlockSource::Unrecorded
     } else {
         local.source

@@ -90,7 +90,7 @@ impl DataDirChainImporter {
         let has_cluster_config = genesis.genesis.config.extra_fields.contains_key("blockraft");
         let is_cluster_chain = has_cluster_config
             || genesis.spec.poa_schedule().is_some()
-            || !store.settings().stored_form().source.is_unrecorded();
+            || store.settings().logged_kind().has_followed();
         if is_cluster_chain
             && store.applied_position().position.is_some()
             && !is_read_only_chain(&store)

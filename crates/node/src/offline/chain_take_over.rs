@@ -78,11 +78,11 @@ pub fn take_over_chain_offline(
     if let Some(expected) = expected_hash.filter(|expected_hash| *expected_hash != last.hash) {
         return Err(OfflineChainTakeOverError::HeadMismatch { head: last, expected });
     }
-    if settings.last_followed_height().is_some() {
+    if settings.logged_kind().taken_over_at().is_some() {
         return Ok(last);
     }
     check_take_over_preconditions(store)?;
-    if settings.is_following_upstream() && expected_hash.is_none() {
+    if settings.logged_kind().is_following() && expected_hash.is_none() {
         return Err(OfflineChainTakeOverError::StandstillNotVerified { head: last });
     }
     // The log does not have this change, so new members must pull the state.
@@ -105,7 +105,7 @@ pub fn take_over_chain_offline(
 fn check_take_over_preconditions(store: &Store) -> Result<(), OfflineChainTakeOverError> {
     let log = store.raft_log();
     let applied = store.applied_position();
-    let is_following = store.settings().is_following_upstream();
+    let is_following = store.settings().logged_kind().is_following();
     if store.genesis().options.engine {
         return Err(OfflineChainTakeOverError::DrivenByConsensusClient);
     }

@@ -1,7 +1,6 @@
 //! The tasks that a member runs from start to stop.
 
 use super::{
-    chain_mode,
     peer_handler::{ForwardedCallHandler, PeerRequestRouter, PeerServices},
     raft::{RaftService, RestoredChainMarker},
 };
@@ -18,10 +17,7 @@ use crate::{
         remote_execution_worker::{WorkUnitExecutor, WorkUnitExecutorHandle},
         tx_gateway::TransactionGateway,
     },
-    chain::{
-        BlockBuilder, BlockSourceMode, ReplicatedChain, persister::PersistenceService,
-        read_only_mode,
-    },
+    chain::{BlockBuilder, ReplicatedChain, persister::PersistenceService, read_only_mode},
     development::{DevCommandService, LocalLoadActivity, block_replay::BlockReplayService},
     engine::EngineApiTask,
     error::NodeError,
@@ -56,7 +52,9 @@ use crate::{
 use blockraft_api::{ClusterStatus, TxSubmission};
 use blockraft_execution::TxTimeoutWatchdog;
 use blockraft_membership::ClientActivityCounters;
-use blockraft_primitives::{limits::TX_SUBMISSION_QUEUE_LEN_MAX, node_number_from_raft_id};
+use blockraft_primitives::{
+    MemberChainKind, MemberMode, limits::TX_SUBMISSION_QUEUE_LEN_MAX, node_number_from_raft_id,
+};
 use blockraft_raft::{MemberAddresses, RaftNode, TaskSpawner};
 use std::{
     collections::BTreeSet,
@@ -71,7 +69,7 @@ use tokio::{
 
 /// Handles to the running tasks.
 pub(super) struct NodeTaskHandles {
-    pub(super) mode: BlockSourceMode,
+    pub(super) kind: MemberChainKind,
     pub(super) raft: RaftNode,
     pub(super) peers: PeerClient,
     /// The handler of JSON-RPC calls that other members forward for their clients; set when the RPC
@@ -99,7 +97,7 @@ struct TaskLauncher<'a> {
     chain: &'a Arc<ReplicatedChain>,
     peers: &'a PeerClient,
     spawner: &'a TaskSpawner,
-    mode: BlockSourceMode,
+    kind: MemberChainKind,
     faults: ActiveReadinessFaults,
     monitor: Arc<PeerMonitor>,
 }
@@ -116,19 +114,13 @@ impl NodeTaskHandles {
     ) -> Result<Self, NodeError> {
         let chain = &builder.chain;
         let peers = consensus.peers.clone();
-        let mode = chain_mode(config, &chain.store);
+        let kind = config.chain_kind(&chain.store);
         let faults = ActiveReadinessFaults::default();
-        let has_upstream = sources.has_url();
-        let monitor = Arc::new(PeerMonitor::new(
-            chain.clone(),
-            mode,
-            has_upstream,
-            peers.clone(),
-            faults.clone(),
-        ));
+        let monitor =
+            Arc::new(PeerMonitor::new(chain.clone(), kind, peers.clone(), faults.clone()));
         spawner.spawn_critical("peer monitor", monitor.clone().run());
         let launcher =
-            TaskLauncher { config, builder, chain, peers: &peers, spawner, mode, faults, monitor };
+            TaskLauncher { config, builder, chain, peers: &peers, spawner, kind, faults, monitor };
 
         launcher.start_audit();
         let (introducer, split_brain) = launcher.start_membership(consensus.restored.as_ref());
@@ -177,7 +169,7 @@ impl NodeTaskHandles {
             }))),
         )?;
         Ok(Self {
-            mode,
+            kind,
             replayer: Arc::new(BlockReplayService::new(builder.clone(), peers.clone(), spawner)),
             raft: peers.raft.clone(),
             peers,
@@ -190,7 +182,7 @@ impl NodeTaskHandles {
             divergence_failure,
             follow,
             settings,
-            development: (mode == BlockSourceMode::Development).then_some(development),
+            development: (kind.mode == MemberMode::Development).then_some(development),
         })
     }
 }
@@ -241,7 +233,7 @@ impl TaskLauncher<'_> {
             faults: self.faults.clone(),
             peers: options.peers.iter().cloned().collect(),
             may_bootstrap: options.bootstrap,
-            is_standalone: options.is_standalone || self.mode == BlockSourceMode::ReadOnly,
+            is_standalone: options.is_standalone || self.kind.mode == MemberMode::ReadOnly,
         };
         spawn_guarded(self.spawner, "founding task", bootstrap.run());
         let reconcile =
@@ -270,7 +262,7 @@ impl TaskLauncher<'_> {
             store: self.chain.store.clone(),
             introducer: introducer.clone(),
             addresses: self.known_peer_addresses(restored),
-            unused_at: unused_at.filter(|_| self.mode.builds_blocks()),
+            unused_at: unused_at.filter(|_| self.kind.builds_all_blocks()),
             rival_introduction: split_brain_receiver,
             faults: self.faults.clone(),
         };
@@ -374,11 +366,9 @@ impl TaskLauncher<'_> {
             monitor: self.monitor.clone(),
             change_lock: Arc::default(),
             upstreams: self.config.follow_chain.upstreams.clone(),
-            enables_development: self.mode == BlockSourceMode::Development
-                && self.config.development.is_some(),
         };
         self.chain.log_effective_settings();
-        if self.mode != BlockSourceMode::ReadOnly {
+        if self.kind.mode != MemberMode::ReadOnly {
             spawn_guarded(
                 self.spawner,
                 "agreement on settings",
@@ -433,8 +423,7 @@ impl TaskLauncher<'_> {
             self.peers.raft.clone(),
             self.peers.local_id(),
             BlockProducerOptions {
-                builds_blocks: self.mode.builds_blocks() || self.mode == BlockSourceMode::Follower,
-                has_upstream: self.monitor.has_upstream,
+                kind: self.kind,
                 distribution: self.config.block_production.execution_distribution,
             },
             fitness.clone(),
@@ -454,7 +443,7 @@ impl TaskLauncher<'_> {
         cluster: &watch::Receiver<ClusterStatus>,
     ) -> mpsc::Sender<TxSubmission> {
         let (submissions, submitted) = mpsc::channel(TX_SUBMISSION_QUEUE_LEN_MAX);
-        if self.mode == BlockSourceMode::ReadOnly {
+        if self.kind.mode == MemberMode::ReadOnly {
             tracing::info!("serving an imported chain in read-only mode");
             self.spawner.spawn_critical(
                 "refusal of transactions",
@@ -551,7 +540,7 @@ impl TaskLauncher<'_> {
             monitor: self.monitor.clone(),
             backups: BackupService {
                 store: self.chain.store.clone(),
-                mode: self.mode,
+                kind: self.kind,
                 faults: self.faults.clone(),
                 cluster_status: cluster.clone(),
             },

@@ -3,7 +3,7 @@
 use super::background_tasks::NodeTaskHandles;
 use crate::{
     admin::cluster_report::ClusterReporter,
-    chain::{BlockBuilder, BlockSourceMode, ReplicatedChain},
+    chain::{BlockBuilder, ReplicatedChain},
     development::DevCommandService,
     error::NodeError,
     follow::FollowService,
@@ -19,7 +19,8 @@ use blockraft_api::{
 use blockraft_execution::BlockAttributes;
 use blockraft_primitives::{
     AccountProof, BlockTiming, ClusterOptions, DevelopmentCommand, DevelopmentCommandOutcome,
-    LoadId, NodeId, SealedBlock, StateDiff, StateReadError, node_number_from_raft_id,
+    LoadId, MemberChainKind, MemberMode, NodeId, SealedBlock, StateDiff, StateReadError,
+    node_number_from_raft_id,
 };
 use blockraft_replica::forecast_block_attributes;
 use blockraft_storage::StorageError;
@@ -66,7 +67,7 @@ pub(super) fn build_rpc_context(
             reporter: tasks.reporter.clone(),
             peers: tasks.peers.clone(),
             follow: tasks.follow.clone(),
-            mode: tasks.mode,
+            kind: tasks.kind,
             catch_up_barrier: AsyncMutex::default(),
         }),
         dev_chain_backend: tasks.development.clone().map(development),
@@ -80,7 +81,7 @@ struct NodeRpcBackend {
     reporter: Arc<ClusterReporter>,
     peers: PeerClient,
     follow: Arc<FollowService>,
-    mode: BlockSourceMode,
+    kind: MemberChainKind,
     /// The start time of the last read barrier that `catch_up_to` has passed. The lock is held
     /// during a barrier, so that waiting requests share the next one.
     catch_up_barrier: AsyncMutex<Option<Instant>>,
@@ -119,7 +120,7 @@ impl RpcBackend for NodeRpcBackend {
 
     fn next_block_attributes(&self, parent: &Sealed<Header>, now_ms: u64) -> BlockAttributes {
         let chain = &*self.chain;
-        let has_consensus_client = self.mode == BlockSourceMode::ConsensusClient;
+        let has_consensus_client = self.kind.mode == MemberMode::ConsensusClient;
         forecast_block_attributes(chain, &chain.local_options, parent, now_ms, has_consensus_client)
     }
 

@@ -1,17 +1,18 @@
 //! Starts a member's storage: the store, the chain and the write-behind thread.
 
-use super::chain_mode;
 use crate::{
     NodeServicesConfig,
     chain::{
-        self, BlockBuilder, BlockBuilderOptions, BlockSourceMode, ReplicatedChain,
-        persister::PersistenceService, trie,
+        self, BlockBuilder, BlockBuilderOptions, ReplicatedChain, persister::PersistenceService,
+        trie,
     },
     development::fork_base::ForkBaseTask,
     error::NodeError,
     membership::bootstrap::{check_configured_members, renew_raft_id_if_needed},
 };
-use blockraft_primitives::{limits::ENGINE_REORG_BLOCK_COUNT_MAX, node_number_from_raft_id};
+use blockraft_primitives::{
+    MemberMode, limits::ENGINE_REORG_BLOCK_COUNT_MAX, node_number_from_raft_id,
+};
 use blockraft_raft::TaskSpawner;
 use blockraft_replica::{BlockProposer, LocalBlockOptions};
 use blockraft_storage::{StorageError, Store, StoreOptions};
@@ -48,7 +49,7 @@ pub(super) async fn open_storage(
         }
         renew_raft_id_if_needed(&mut store, &config.datadir)?;
         check_configured_members(&config.raft.members.iter().cloned().collect(), &store)?;
-        let is_driven = chain_mode(&config, &store) == BlockSourceMode::ConsensusClient;
+        let is_driven = config.chain_kind(&store).mode == MemberMode::ConsensusClient;
         if is_driven && options.state_history_blocks < ENGINE_REORG_BLOCK_COUNT_MAX {
             let got = options.state_history_blocks;
             let expected = ENGINE_REORG_BLOCK_COUNT_MAX;
@@ -62,7 +63,7 @@ pub(super) async fn open_storage(
             );
         }
         if config.block_production.empty_block_time_ms.is_some()
-            && chain_mode(&config, &store) == BlockSourceMode::ConsensusClient
+            && config.chain_kind(&store).mode == MemberMode::ConsensusClient
         {
             tracing::warn!(
                 "--empty-block-time has no effect: the consensus client decides when blocks are made; remove the flag"
@@ -81,7 +82,7 @@ pub(super) async fn open_storage(
             },
             threads: config.block_production.threads,
         };
-        if config.rpc.has_test_method_key && chain_mode(&config, &store) != BlockSourceMode::Development {
+        if config.rpc.has_test_method_key && config.chain_kind(&store).mode != MemberMode::Development {
             return Err(NodeError::TestKeyWithoutTestMethods);
         }
         let (base, maintenance) =
@@ -106,12 +107,12 @@ pub(super) async fn open_storage(
 /// Refuses two sources of blocks, and warns if a chain whose blocks came from a consensus client is
 /// about to be continued with locally built blocks.
 fn check_block_source(config: &NodeServicesConfig, store: &Store) -> Result<(), NodeError> {
-    let mode = chain_mode(config, store);
+    let kind = config.chain_kind(store);
     let head = store.head();
     let genesis = store.genesis();
-    let has_upstream = !config.follow_chain.upstreams.is_empty()
-        || !store.settings().stored_form().source.is_unrecorded();
-    if has_upstream && (mode == BlockSourceMode::ConsensusClient || genesis.options.fork.is_some())
+    let has_upstream =
+        !config.follow_chain.upstreams.is_empty() || store.settings().logged_kind().has_followed();
+    if has_upstream && (kind.mode == MemberMode::ConsensusClient || genesis.options.fork.is_some())
     {
         return Err(NodeError::ConflictingBlockSources);
     }
@@ -119,7 +120,7 @@ fn check_block_source(config: &NodeServicesConfig, store: &Store) -> Result<(), 
     let was_driven = head.number > genesis.header.number
         && !BlockProposer::is_cluster_block(&head)
         && store.development_state().last_change_log_index == 0;
-    if was_driven && !has_upstream && mode.builds_blocks() {
+    if was_driven && !has_upstream && kind.builds_all_blocks() {
         tracing::warn!(
             head = head.number,
             "the last block came from a consensus client, but this node was started without the Engine API and builds \

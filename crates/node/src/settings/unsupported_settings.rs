@@ -1,8 +1,7 @@
 //! The settings that a chain refuses because of the source of its blocks: they would have no
 //! effect, or make those blocks invalid.
 
-use crate::chain::BlockSourceMode;
-use blockraft_primitives::SettingsChange;
+use blockraft_primitives::{MemberChainKind, MemberMode, SettingsChange};
 use blockraft_replica::BlockProposer;
 use blockraft_storage::Store;
 
@@ -25,17 +24,17 @@ pub(super) enum BlockProducerKind {
 }
 
 impl BlockProducerKind {
-    /// Returns the block producer for a node that started in `mode`. A followed cluster is assumed
-    /// to serve its settings.
-    pub(super) fn detect(store: &Store, mode: BlockSourceMode) -> Self {
+    /// Returns the block producer for a member of this kind. A followed cluster is assumed to serve
+    /// its settings.
+    pub(super) fn detect(store: &Store, kind: MemberChainKind) -> Self {
         let settings = store.settings();
         let head = store.head();
-        let is_following = settings.expects_upstream_blocks(mode == BlockSourceMode::Follower);
+        let is_following = kind.expects_upstream_blocks(settings.logged_kind());
         let is_blockraft_chain =
             BlockProposer::is_cluster_block(&head) && settings.spec().poa_engine(&head).is_none();
-        match mode {
-            BlockSourceMode::ConsensusClient => Self::ConsensusClient,
-            _ if !is_following && mode != BlockSourceMode::ReadOnly => Self::LocalCluster,
+        match kind.mode {
+            MemberMode::ConsensusClient => Self::ConsensusClient,
+            _ if !is_following && kind.mode != MemberMode::ReadOnly => Self::LocalCluster,
             _ if is_blockraft_chain => Self::FollowedCluster,
             _ if settings.spec().poa_schedule().is_some() => Self::PoaSigners,
             _ => Self::ExternalNetwork,

@@ -2,8 +2,8 @@
 //! that it follows.
 
 use crate::{
-    ClusterOptions, PoaClientDeviationSet, PoaGenesisTransition, ReplicatedSettings,
-    SettingsChange, SettingsError, StoredClusterSettings,
+    ClusterOptions, PoaClientDeviationSet, PoaGenesisTransition, SettingsChange, SettingsError,
+    StoredClusterSettings,
 };
 use alloy_consensus::Header;
 use alloy_primitives::B256;
@@ -85,15 +85,6 @@ impl StoredClusterSettings {
     /// or one whose blocks it has imported.
     pub fn first_take_over_height(&self) -> Option<u64> {
         self.adopted_take_over.or_else(|| self.source.taken_over_at())
-    }
-}
-
-impl ReplicatedSettings {
-    /// Returns whether blocks are expected from an upstream, so that this member must not build
-    /// any: the cluster follows another chain, or the member has an upstream and the log records no
-    /// source yet.
-    pub fn expects_upstream_blocks(&self, has_upstream: bool) -> bool {
-        self.is_following_upstream() || (has_upstream && self.stored_form().source.is_unrecorded())
     }
 }
 

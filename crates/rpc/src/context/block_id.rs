@@ -61,7 +61,7 @@ impl RpcApi {
         hash: impl FnOnce(&FinalityHashes) -> B256,
     ) -> u64 {
         if let Some(depth) = self.chain_spec().rules().safe_block_depth
-            && !self.store.settings().is_following_upstream()
+            && !self.store.settings().logged_kind().is_following()
         {
             let number = head.saturating_sub(depth.saturating_mul(epochs));
             return number.max(self.store.genesis().header.number);

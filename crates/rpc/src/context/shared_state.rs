@@ -141,7 +141,7 @@ impl RpcApi {
         match self
             .backend
             .follow_backend()
-            .filter(|_| self.store.settings().is_following_upstream())
+            .filter(|_| self.store.settings().logged_kind().is_following())
         {
             Some(follower) => Some(follower.finality()),
             None => self.finality.as_ref().map(|finality| *finality.borrow()),

@@ -9,7 +9,9 @@ use crate::{
 use alloy_eips::BlockNumHash;
 use alloy_primitives::B256;
 use blockraft_execution::execute_block;
-use blockraft_primitives::{ExecutedPayloadLogEntry, LogEntry, MonotonicMillis, NewHeadLogEntry};
+use blockraft_primitives::{
+    ExecutedPayloadLogEntry, LogEntry, MemberChainKind, MonotonicMillis, NewHeadLogEntry,
+};
 use blockraft_replica::{
     BlockImportRequest, BlockProducer, BlockProducerAction, BlockProducerInput, BlockProposer,
     ChainView, ClockReading, FollowerChainView, LocalBlockOptions, UpstreamFinalityTags,
@@ -46,7 +48,13 @@ impl FollowingClusterLeader {
         Self {
             follower: UpstreamFollower::new(url_count),
             pending_command: None,
-            producer: BlockProducer::new(chain, now, 1, LocalBlockOptions::default(), true),
+            producer: BlockProducer::new(
+                chain,
+                now,
+                1,
+                LocalBlockOptions::default(),
+                MemberChainKind::default(),
+            ),
             producer_inputs: inputs.into(),
             invalid_block_count: 0,
         }
@@ -70,7 +78,7 @@ impl FollowingClusterLeader {
             for action in self.producer.step(chain, now, input) {
                 match action {
                     BlockProducerAction::BuildBlock(..)
-                        if chain.settings().is_following_upstream() =>
+                        if chain.settings().logged_kind().is_following() =>
                     {
                         return Err("a following leader builds a block".into());
                     }

@@ -188,7 +188,7 @@ impl SimulatedNode {
     ) -> Option<BlockCorruption> {
         let settings = self.chain.settings();
         let checks_headers = settings.cluster_version() >= ClusterVersion::V2
-            && !settings.is_development_in_replicated_state();
+            && !settings.logged_kind().is_development;
         // Instant blocks are rarer, so they are corrupted more often.
         let permille = if request.instant_mining_batch.is_some() { 120 } else { 70 };
         (ctx.is_injecting_faults && ctx.rng.chance_permille(permille)).then(|| {

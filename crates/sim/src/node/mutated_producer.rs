@@ -5,7 +5,7 @@ use crate::{
     planted_bugs::ChainSimulationMutant,
     simulated_chain::{SimulatedChain, mutated_view::MutatedChainView},
 };
-use blockraft_primitives::{LogEntry, NodeId, node_number_from_raft_id};
+use blockraft_primitives::{LogEntry, MemberChainKind, NodeId, node_number_from_raft_id};
 use blockraft_replica::{
     AppliedEntryResult, BlockProducer, BlockProducerAction, BlockProducerInput, ClockReading,
     LocalBlockOptions, LogEntryRejection, ProposalFailure, ProposedEntryId,
@@ -31,7 +31,7 @@ impl ProducerWithPlantedBug {
             now,
             node_number_from_raft_id(id),
             LocalBlockOptions::default(),
-            true,
+            MemberChainKind::default(),
         );
         Self { inner, is_fit: true, delayed_block: None }
     }

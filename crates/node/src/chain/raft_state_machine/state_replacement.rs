@@ -88,8 +88,8 @@ impl VerifiedReplacementState {
         // The chain may have become one that unwinds while this member was offline.
         let pulled_settings = pulled.settings();
         let can_unwind = self.can_unwind
-            || pulled_settings.is_development_in_replicated_state()
-            || !pulled_settings.stored_form().source.is_unrecorded();
+            || pulled_settings.logged_kind().is_development
+            || pulled_settings.logged_kind().has_followed();
         let settings = local.settings();
         let leaderships = &settings.stored_form().leaderships;
         Ok(StateTransferComparison {

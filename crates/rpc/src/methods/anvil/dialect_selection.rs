@@ -53,7 +53,7 @@ pub(super) fn anvil_options(store: &Store) -> Option<AnvilOptions> {
 /// [`RpcConfig::gas_cap`](crate::RpcConfig::gas_cap).
 pub(crate) fn rpc_rules_for_chain(store: &Store, gas_cap: Option<u64>) -> RpcRules {
     let mut rules = anvil_options(store).map_or(RpcRules::STANDARD, |_| ANVIL_RPC_RULES);
-    let is_development = store.settings().is_development_in_local_view();
+    let is_development = store.settings().default_options().development;
     let calls = &mut rules.calls;
     match gas_cap {
         Some(0) => calls.gas_max = DEVELOPMENT_CALL_GAS_MAX,

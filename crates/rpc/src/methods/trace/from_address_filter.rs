@@ -112,7 +112,7 @@ impl<'a> TraceFilterSenderScan<'a> {
             })
         };
         after.checked_sub(before) == Some(count)
-            && !(store.settings().is_development_in_local_view()
+            && !(store.settings().default_options().development
                 && (parent..blocks.end - 1).any(is_edited))
             && (before > 0
                 || *self.senders[&sender]
