@@ -27,7 +27,7 @@ use blockraft_primitives::{
     AccountProof, BlockTiming, FinalityHashes, NodeId, StateDiff, StateReadError, Transaction,
 };
 use blockraft_replica::{
-    BaseFeeHistory, LocalBlockOptions, NextBlockOptions, SubmittedPayloadStore,
+    BaseFeeHistory, LocalBlockOptions, NextBlockOptions, SubmittedPayloadStore, TestOverrides,
 };
 use blockraft_scheduler::AccountPartitionId;
 use blockraft_storage::{StorageError, Store, state_transfer::StagedGeneration};
@@ -132,7 +132,11 @@ pub(crate) fn open_chain(
 impl ReplicatedChain {
     /// Returns the options of the block that follows the head.
     pub(crate) fn next_block_context(&self) -> NextBlockOptions {
-        NextBlockOptions::read(self, &self.local_options)
+        NextBlockOptions::new(
+            &self.store.settings(),
+            &self.local_options,
+            &TestOverrides::read(self),
+        )
     }
 
     /// Returns the intervals between the blocks that this node builds.

@@ -24,7 +24,7 @@ use blockraft_primitives::{
     limits::NO_LEADER_TIMEOUT_MS,
 };
 use blockraft_raft::{PeerHandlerError, ProposeError, StateMachineResponse};
-use blockraft_replica::{AppliedEntryResult, DevChainTip, is_load_entry, unwind_refusal_reason};
+use blockraft_replica::{AppliedEntryResult, TestOverrides, is_load_entry, unwind_refusal_reason};
 use blockraft_upstream::UpstreamStateKey;
 use bytes::Bytes;
 use faucet_limit::FaucetRateLimit;
@@ -219,8 +219,8 @@ impl DevCommandService {
         applied.map_err(|_| DevelopmentError::NotAppliedInTime)?;
         // A revert cancels the requested blocks, so the head may never reach `until`.
         let is_mining = || {
-            let tip = DevChainTip::read(&*self.chain);
-            tip.header.number < until && tip.blocks_to_mine > 0
+            let overrides = TestOverrides::read_locked(&*self.chain);
+            overrides.head().number < until && overrides.blocks_to_mine() > 0
         };
         while is_mining() {
             if !matches!(timeout(MINING_STALL_TIMEOUT, progress.changed()).await, Ok(Ok(()))) {

@@ -8,7 +8,7 @@
 //! member that starts admits what the running ones admit.
 
 use crate::{
-    ChainView,
+    ChainView, TestOverrides,
     base_fee_levels::{BaseFeeLevels, BlockBaseFees},
     next_block_options::next_base_fee,
 };
@@ -96,8 +96,9 @@ pub fn minimum_admission_fee(chain: &impl ChainView) -> Option<u64> {
         return None;
     }
 
-    let next_fee = next_base_fee(chain, &chain.head())?;
-    let is_set = chain.development_state().controls.next.base_fee.is_some();
+    let overrides = TestOverrides::read(chain);
+    let next_fee = next_base_fee(&settings, &overrides, overrides.head())?;
+    let is_set = overrides.controls().next.base_fee.is_some();
     if is_set || !settings.spec().rules().mines_empty_blocks_for_waiting_txs {
         return Some(next_fee);
     }
@@ -109,10 +110,14 @@ pub fn minimum_admission_fee(chain: &impl ChainView) -> Option<u64> {
 
 /// Shortens the interval of empty blocks while the base fee is elevated, because it falls only with
 /// blocks. Overrides that a test has set for the next block are left to the test's own block.
-pub(crate) fn with_base_fee_recovery(chain: &impl ChainView, timing: BlockTiming) -> BlockTiming {
+pub(crate) fn with_base_fee_recovery(
+    chain: &impl ChainView,
+    overrides: &TestOverrides,
+    timing: BlockTiming,
+) -> BlockTiming {
     let needs_recovery = chain.base_fee_levels().is_some_and(|levels| levels.is_elevated)
         && chain.settings().spec().rules().mines_empty_blocks_for_waiting_txs
-        && chain.development_state().controls.next == NextBlockOverrides::default();
+        && overrides.controls().next == NextBlockOverrides::default();
     if !needs_recovery {
         return timing;
     }

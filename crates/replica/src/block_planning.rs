@@ -7,10 +7,10 @@
 mod instant_block;
 
 use crate::{
-    BlockProposer, ChainView, DevChainTip, LocalBlockOptions, NextBlockOptions, ReplicaError,
+    BlockProposer, ChainView, LocalBlockOptions, NextBlockOptions, ReplicaError, TestOverrides,
     TxPoolLockStage, UnappliedBlock,
     chain_view::{applied_index_or_zero, to_stored_diff},
-    next_block_attributes::{BlockBuildTime, HeaderOverrides, next_block_attributes},
+    next_block_attributes::{BlockBuildTime, next_block_attributes},
     unapplied_blocks_above_head,
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
@@ -61,12 +61,26 @@ pub struct BlockBuildRequest {
 }
 
 impl BlockBuildRequest {
-    /// Returns whether a test RPC method (such as `anvil_*`) has changed the chain since this
-    /// request was made. The build is then expected to fail.
-    pub fn is_superseded(&self, tip: &DevChainTip) -> bool {
-        // Restoring a saved state moves the head before its last step records the command's index.
-        tip.last_command_log_index != self.last_dev_command_index
-            || (self.unapplied_blocks.is_empty() && tip.header.hash() != self.parent_hash)
+    /// Returns whether a failure of this build says nothing about the member's fitness to lead.
+    pub fn is_failure_expected(&self, chain: &impl ChainView) -> bool {
+        // After an instant build has failed, the batch is admitted. An ordinary build then reports
+        // any persistent error.
+        if self.instant_mining_batch.is_some() {
+            return true;
+        }
+
+        let overrides = TestOverrides::read_locked(chain);
+        if overrides.last_command_index() != self.last_dev_command_index {
+            return true;
+        }
+
+        // Loading a saved state moves the head before its last step records the command's index,
+        // and a loaded block may have taken the place of a proposed parent.
+        if self.unapplied_blocks.is_empty() {
+            overrides.head().hash() != self.parent_hash
+        } else {
+            overrides.controls().load_term.is_some()
+        }
     }
 }
 
@@ -97,6 +111,7 @@ pub struct BlockProposal {
     /// Whether the block neither removes a transaction from the pool nor brings a waiting one
     /// closer to inclusion.
     pub is_empty: bool,
+    overrides: TestOverrides,
 }
 
 impl BlockProposal {
@@ -113,8 +128,9 @@ impl BlockProposal {
         let settings = chain.settings();
         let next_fee = settings.spec().next_base_fee(header).filter(|fee| *fee > base_fee)?;
         let is_priced_out = |tx: &Transaction| tx.max_fee_per_gas() < next_fee.into();
+        let options = NextBlockOptions::new(&settings, &request.local_options, &self.overrides);
         if !settings.spec().rules().mines_empty_blocks_for_waiting_txs
-            || NextBlockOptions::read(chain, &request.local_options).block_timing().mines_on_demand
+            || options.block_timing().mines_on_demand
             || !self.block.transactions.iter().any(is_priced_out)
         {
             return None;
@@ -137,12 +153,11 @@ pub struct BlockBuildPlan<'a> {
     pub unapplied_blocks: &'a [Arc<UnappliedBlock>],
     /// The index of the last entry that was applied when the candidates were selected.
     pub applied_log_index: u64,
+    /// The overrides of test methods for this block.
+    pub overrides: TestOverrides,
     settings: Arc<ReplicatedSettings>,
     parent: Sealed<Header>,
     attributes: BlockAttributes,
-    overrides: HeaderOverrides,
-    /// The account edits of test RPC methods, which precede the block's transactions.
-    edits: Option<Arc<StateDiff>>,
     /// The pool's sequence number of each candidate transaction.
     admission_ids: Vec<PoolAdmissionId>,
     candidates: Vec<Transaction>,
@@ -160,6 +175,7 @@ impl<'a> BlockBuildPlan<'a> {
         request: &'a BlockBuildRequest,
         cut: TxSelectionLimit,
     ) -> Result<Self, ReplicaError> {
+        // The pool's lock keeps the head, the settings and the overrides at one log index.
         let pool = chain.pool_for_stage(TxPoolLockStage::SelectCandidates);
         let head = chain.head();
         let settings = chain.settings();
@@ -167,8 +183,7 @@ impl<'a> BlockBuildPlan<'a> {
         let unapplied_blocks =
             unapplied_blocks_above_head(&request.unapplied_blocks, &head, request.parent_hash)?;
         let parent = unapplied_blocks.last().map_or(&*head, |block| &block.header).clone();
-
-        let overrides = HeaderOverrides::new(chain, head.number, unapplied_blocks.len());
+        let overrides = TestOverrides::read(chain).after_blocks(unapplied_blocks.len());
         let attributes = next_block_attributes(
             chain,
             &request.local_options,
@@ -177,52 +192,50 @@ impl<'a> BlockBuildPlan<'a> {
             BlockBuildTime { timestamp: request.timestamp, now_ms: request.now_ms },
             request.proposer.to_extra_data(),
         );
-        let edits = chain
-            .development_state()
-            .account_edits_at_block(head.number)
-            .filter(|_| unapplied_blocks.is_empty())
-            .map(|edits| edits.merged_diff());
 
         let spec = settings.spec();
         let in_flight = &*request.in_flight_nonces;
         let base_fee =
             next_block_header(spec, &parent, &attributes).base_fee_per_gas.unwrap_or(0).into();
-        let (count_max, too_large) = match cut {
-            TxSelectionLimit::First(count) => (count, None),
-            TxSelectionLimit::Without(id) => (
-                0,
-                pool.get_by_admission_id(id)
-                    .map(|tx| (id, tx.clone(), TransactionDropReason::Poison)),
-            ),
+        let count_max = match cut {
+            TxSelectionLimit::First(count) => count,
+            TxSelectionLimit::Without(_) => 0,
         };
         let priority = CandidateTxOrder::for_chain(spec, overrides.controls());
         let gas_max = attributes.gas_limit.max(parent.gas_limit);
         let selected =
             pool.candidates_after_in_flight(in_flight, priority, base_fee, count_max, gas_max);
         let waits_for_base_fee = pool.waits_for_base_fee(in_flight, base_fee);
-        let new_hardfork_rules =
-            TxAdmissionRules::for_new_hardfork(spec, &parent, attributes.timestamp);
-        let outdated = new_hardfork_rules
-            .map_or_else(Vec::new, |rules| pool.invalidated_by_hardfork(in_flight, &rules));
+
+        let mut dropped = Vec::new();
+        if let TxSelectionLimit::Without(id) = cut
+            && let Some(tx) = pool.get_by_admission_id(id)
+        {
+            dropped.push((id, tx.clone(), TransactionDropReason::Poison));
+        }
+        if let Some(rules) = TxAdmissionRules::for_new_hardfork(spec, &parent, attributes.timestamp)
+        {
+            for (id, tx) in pool.invalidated_by_hardfork(in_flight, &rules) {
+                dropped.push((id, tx, TransactionDropReason::Invalid));
+            }
+        }
         drop(pool);
-        let outdated =
-            outdated.into_iter().map(|(id, tx)| (id, tx, TransactionDropReason::Invalid));
-        let strip_sidecar =
-            |tx: Transaction| if tx.is_eip4844() { without_blob_sidecar(&tx) } else { tx };
-        let (admission_ids, candidates) =
-            selected.into_iter().map(|(id, tx)| (id, strip_sidecar(tx))).unzip();
+
+        let (admission_ids, candidates) = selected
+            .into_iter()
+            .map(|(id, tx)| (id, if tx.is_eip4844() { without_blob_sidecar(&tx) } else { tx }))
+            .unzip();
         Ok(Self {
             head_number: head.number,
             unapplied_blocks,
             applied_log_index,
+            overrides,
             settings,
             parent,
             attributes,
-            overrides,
-            edits,
             admission_ids,
             candidates,
-            dropped: too_large.into_iter().chain(outdated).collect(),
+            dropped,
             waits_for_base_fee,
         })
     }
@@ -236,12 +249,6 @@ impl<'a> BlockBuildPlan<'a> {
     /// Returns the pool's sequence number of each candidate transaction.
     pub fn admission_ids(&self) -> &[PoolAdmissionId] {
         &self.admission_ids
-    }
-
-    /// Returns whether test RPC methods have overridden anything in the block but its timestamp.
-    /// Other members cannot execute such a block.
-    pub fn has_overrides(&self) -> bool {
-        self.edits.is_some() || self.overrides.has_any()
     }
 
     /// Removes candidate transactions from the planned block before execution. With a `reason` the
@@ -259,7 +266,7 @@ impl<'a> BlockBuildPlan<'a> {
 
     /// Returns the block's whole diff as the chain stores it: the edits of test methods, then the
     /// `executed` changes on `state`.
-    pub fn diff_with_dev_edits(
+    pub fn complete_diff(
         &self,
         chain: &impl ChainView,
         mut executed: StateDiff,
@@ -268,7 +275,7 @@ impl<'a> BlockBuildPlan<'a> {
         if self.settings.spec().rules().keeps_empty_accounts {
             undo_empty_account_clearing(&mut executed, state)?;
         }
-        let diff = match &self.edits {
+        let diff = match self.overrides.account_edits() {
             Some(edits) => edits.merged_with_later(&executed),
             None => executed,
         };
@@ -282,6 +289,7 @@ impl<'a> BlockBuildPlan<'a> {
             mut header, included_indices, transactions, receipts, access_list, ..
         } = built;
         header.state_root = state_root;
+
         let failed = built.dropped_transactions.iter();
         let failed =
             failed.map(|&(at, reason)| (self.admission_ids[at], &self.candidates[at], reason));
@@ -298,6 +306,7 @@ impl<'a> BlockBuildPlan<'a> {
         let is_empty = included_indices.is_empty()
             && dropped.is_empty()
             && !self.helps_waiting_transaction(&header);
+
         let diff = Arc::new(built.diff);
         let block = Arc::new(UnappliedBlock {
             header: Sealed::new(header.clone()),
@@ -316,7 +325,8 @@ impl<'a> BlockBuildPlan<'a> {
             legacy_subtrie_roots: Bytes::new(),
             access_list,
         });
-        BlockProposal { block, encoded_entry: block_entry.encode_entry(), block_entry, is_empty }
+        let encoded_entry = block_entry.encode_entry();
+        BlockProposal { block, encoded_entry, block_entry, is_empty, overrides: self.overrides }
     }
 
     /// Returns whether an empty block brings a waiting transaction closer to inclusion. Fees and
@@ -362,37 +372,36 @@ impl Default for BlockSizeLimits {
 impl BlockSizeLimits {
     /// Returns the smaller transaction selection with which an oversized block is built again, or
     /// `None` if the block may be proposed.
-    pub fn reduced_selection_limit(
-        &self,
-        chain: &impl ChainView,
-        proposal: &BlockProposal,
-    ) -> Option<TxSelectionLimit> {
+    pub fn reduced_selection_limit(&self, proposal: &BlockProposal) -> Option<TxSelectionLimit> {
         let BlockLogEntry { receipts, transactions, .. } = &*proposal.block_entry;
         let logs = receipts.iter().flat_map(|receipt| &receipt.logs);
         let log_bytes = logs.map(|log| log.data.data.len() + 32 * log.data.topics().len());
         let receipts_bytes: usize = receipts.iter().map(receipt_json_bytes_max).sum();
-        let fits = self.fits_entry(chain, proposal.encoded_entry.len())
+        let fits = self.fits_entry(proposal)
             && log_bytes.sum::<usize>() <= BLOCK_EVENT_LOG_BYTES_MAX
             // A transaction is never dropped only because its receipt is large.
             && (receipts.len() <= 1 || receipts_bytes <= self.receipts_bytes_max);
+        if fits {
+            return None;
+        }
+
         match transactions[..] {
-            _ if fits => None,
             [] => None,
             [only] => Some(TxSelectionLimit::Without(only)),
             [..] => Some(TxSelectionLimit::First(transactions.len() / 2)),
         }
     }
 
-    /// Returns whether the log entry of the next block is short enough. Edits by test methods
+    /// Returns whether the log entry of a block is short enough. Edits by test methods
     /// cannot be left out of a block, so large ones still leave room for transactions, which would
     /// otherwise be dropped as too large for any block.
-    fn fits_entry(&self, chain: &impl ChainView, bytes: usize) -> bool {
-        bytes <= self.entry_bytes_max
-            || chain.development_state().account_edits_at_block(chain.head().number).is_some_and(
-                |edits| {
-                    bytes
-                        <= encode_state_diff(&edits.merged_diff()).len() + self.entry_bytes_max / 8
-                },
-            )
+    fn fits_entry(&self, proposal: &BlockProposal) -> bool {
+        let bytes = proposal.encoded_entry.len();
+        if bytes <= self.entry_bytes_max {
+            return true;
+        }
+
+        let Some(edits) = proposal.overrides.account_edits() else { return false };
+        bytes <= encode_state_diff(&edits).len() + self.entry_bytes_max / 8
     }
 }

@@ -14,8 +14,8 @@ pub use inputs_and_actions::{
 
 use crate::{
     AppliedEntryResult, BlockBuildId, BlockBuildRequest, BlockProposal, BlockProposer, ChainView,
-    ClockReading, DevChainTip, LeaderCommand, LeaderStateMachine, LocalBlockOptions,
-    NextBlockOptions, ParentBlockRef, ProposalFailure, TxBatchProposalId, TxSubmissionId,
+    ClockReading, LeaderCommand, LeaderStateMachine, LocalBlockOptions, NextBlockOptions,
+    ParentBlockRef, ProposalFailure, TestOverrides, TxBatchProposalId, TxSubmissionId,
     UnappliedBlock, base_fee_history::with_base_fee_recovery, chain_view::applied_index_or_zero,
     next_block_options::next_base_fee,
 };
@@ -360,15 +360,18 @@ impl<C> BlockProducer<C> {
     /// On a development chain, the chain's own clock must have reached it too, and blocks must be
     /// produced automatically.
     fn activated_hardfork_timestamp(&self, chain: &impl ChainView, now_ms: u64) -> Option<u64> {
-        let chain_time =
-            chain.development_state().controls.next_block_timestamp(now_ms, &chain.head(), 0);
+        let overrides = TestOverrides::read(chain);
+        let chain_time = overrides.controls().next_block_timestamp(now_ms, overrides.head(), 0);
         let elapsed = self.started_at_unix_ms / 1000..=chain_time.min(now_ms / 1000);
         let hardforks = chain.settings().hardfork_activations().into_iter();
         let hardforks = hardforks.filter(|(key, at)| key.ends_with("Time") && elapsed.contains(at));
         let timestamp = hardforks.map(|(_, at)| at).max()?;
 
-        let timing = NextBlockOptions::read(chain, &self.local_options).block_timing();
-        if timing.mines_on_demand { None } else { Some(timestamp) }
+        if self.block_timing(chain, &overrides).mines_on_demand { None } else { Some(timestamp) }
+    }
+
+    fn block_timing(&self, chain: &impl ChainView, overrides: &TestOverrides) -> BlockTiming {
+        NextBlockOptions::new(&chain.settings(), &self.local_options, overrides).block_timing()
     }
 
     /// Reports a newly applied test RPC command to the leader's state machine, before the result of
@@ -378,7 +381,7 @@ impl<C> BlockProducer<C> {
         &mut self,
         cx: &mut BlockProducerStepContext<'_, V, C>,
     ) {
-        if DevChainTip::read(cx.chain).last_command_log_index
+        if TestOverrides::read_locked(cx.chain).last_command_index()
             != self.reported_chain.last_command_index
         {
             self.report_chain_changes(cx);
@@ -388,12 +391,12 @@ impl<C> BlockProducer<C> {
     /// Reports changes of the block intervals, the number of requested blocks and the head to the
     /// leader.
     fn report_chain_changes<V: ChainView>(&mut self, cx: &mut BlockProducerStepContext<'_, V, C>) {
-        let tip = DevChainTip::read(cx.chain);
-        let timing = NextBlockOptions::read(cx.chain, &self.local_options).block_timing();
-        let mut timing = with_base_fee_recovery(cx.chain, timing);
-        let needs_hardfork_block = self.hardfork_timestamp > Some(tip.header.timestamp);
-        let head = parent_ref_of(&tip.header);
-        let mut requested_block_count = tip.blocks_to_mine.max(needs_hardfork_block.into());
+        let overrides = TestOverrides::read_locked(cx.chain);
+        let head = parent_ref_of(overrides.head());
+        let timing = self.block_timing(cx.chain, &overrides);
+        let mut timing = with_base_fee_recovery(cx.chain, &overrides, timing);
+        let needs_hardfork_block = self.hardfork_timestamp > Some(head.timestamp);
+        let mut requested_block_count = overrides.blocks_to_mine().max(needs_hardfork_block.into());
         if self.kind.expects_upstream_blocks(cx.chain.settings().logged_kind()) {
             timing.mines_on_demand = true;
             requested_block_count = 0;
@@ -405,8 +408,8 @@ impl<C> BlockProducer<C> {
             self.advance_leader(cx);
         }
 
-        if self.reported_chain.last_command_index != tip.last_command_log_index {
-            let last_command_index = tip.last_command_log_index;
+        let last_command_index = overrides.last_command_index();
+        if self.reported_chain.last_command_index != last_command_index {
             self.reported_chain = LastReportedChainState {
                 head,
                 last_command_index,
@@ -435,10 +438,10 @@ impl<C> BlockProducer<C> {
     /// Returns whether the pool may hold a transaction for the next block, or one that empty blocks
     /// would make includable.
     fn has_executable_transactions(&self, chain: &impl ChainView) -> bool {
-        let base_fee = match self.proposed_blocks.last() {
-            Some((_, block)) => next_base_fee(chain, &block.header),
-            None => next_base_fee(chain, &chain.head()),
-        };
+        let overrides = TestOverrides::read(chain);
+        let parent =
+            self.proposed_blocks.last().map_or(overrides.head(), |(_, block)| &block.header);
+        let base_fee = next_base_fee(&chain.settings(), &overrides, parent);
         let reachable_fee = base_fee.unwrap_or(0).min(MIN_PROTOCOL_BASE_FEE);
         let proposed_tx_count: usize =
             self.proposed_blocks.iter().map(|(_, block)| block.transactions.len()).sum();

@@ -19,34 +19,6 @@ use blockraft_primitives::{
 };
 use std::sync::Arc;
 
-/// The chain head and the pending mining request of a development chain, read at one log index.
-#[derive(Debug)]
-pub struct DevChainTip {
-    /// The header of the head block.
-    pub header: Arc<Sealed<Header>>,
-    /// The number of blocks that clients have requested to be mined immediately.
-    pub blocks_to_mine: u64,
-    /// The log index of the last test RPC command (such as `anvil_*`). It increases even if the
-    /// head returns to the same block.
-    pub last_command_log_index: u64,
-}
-
-impl DevChainTip {
-    /// Reads a chain's head and its pending mining request.
-    pub fn read(chain: &impl ChainView) -> Self {
-        // Without the lock, the old count could be paired with the new head, and one block too many
-        // would be mined.
-        let _pool = chain.settings().logged_kind().is_development.then(|| chain.pool());
-        let development = chain.development_state();
-        let blocks_to_mine = pending_mining_count(&development.controls);
-        Self {
-            header: chain.head(),
-            blocks_to_mine,
-            last_command_log_index: development.last_change_log_index,
-        }
-    }
-}
-
 fn pending_mining_count(controls: &DevelopmentControls) -> u64 {
     controls.requested.map_or(0, |requested| requested.count)
 }

@@ -15,7 +15,7 @@
 //! - Producing blocks: [`BlockProducer`] decides what a leader proposes. It drives
 //!   [`LeaderStateMachine`], the state machine for admission and block timing. [`BlockBuildPlan`]
 //!   selects and seals the content of a block. [`forecast_block_attributes`] gives the RPC server
-//!   the attributes that it would have.
+//!   the attributes that it would have. Test methods reach all of them as [`TestOverrides`].
 //! - Loading saved states: [`LoadWatchdog`] decides when a leader ends the pause of a dead load.
 //! - Auditing blocks: [`BlockAudit`] compares a committed block with serial execution.
 //! - The Engine API: [`SubmittedPayloadStore`] holds the payloads that consensus clients have
@@ -64,6 +64,7 @@ mod peer_message;
 mod settings_log_entry;
 mod state_dump_restore;
 mod state_root_mismatch;
+mod test_overrides;
 mod tx_admission;
 mod tx_batch_forwarding;
 mod unapplied_blocks;
@@ -79,7 +80,7 @@ pub use block_producer::{
     ProposedEntryId, TxBatchAdmissionResponse,
 };
 pub use chain_view::{ChainView, TxPoolLockStage};
-pub use development_commands::{DevChainTip, unwind_refusal_reason};
+pub use development_commands::unwind_refusal_reason;
 pub use engine_api_payloads::SubmittedPayloadStore;
 pub use engine_payload_tree::{
     ForkchoicePlan, ForkchoiceTarget, InvalidPayload, PayloadBranch, PayloadTree, ValidatedPayload,
@@ -112,6 +113,7 @@ pub use next_block_options::{
 pub use peer_message::{
     PEER_MESSAGE_VERSION, PeerMessageError, PeerNodeStatus, PeerRequest, PeerResponse,
 };
+pub use test_overrides::TestOverrides;
 pub use tx_admission::{
     are_transactions_known, is_transaction_known, precheck_transactions, restore_pool_from_records,
 };

@@ -2,13 +2,12 @@
 //! RPC server runs in them.
 
 use crate::{
-    BlockProposer, ChainView, LocalBlockOptions, NextBlockOptions, cluster_block_attributes,
+    BlockProposer, ChainView, LocalBlockOptions, NextBlockOptions, TestOverrides,
+    cluster_block_attributes,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes};
 use blockraft_execution::BlockAttributes;
-use blockraft_primitives::{DevelopmentChainState, DevelopmentControls};
-use std::sync::Arc;
 
 /// A stand-in for the fee recipient that another block producer will choose. Like a real one, it is
 /// not zero, which would be cheaper to store. It has no key, so no call gains from its being warm.
@@ -30,8 +29,9 @@ pub fn forecast_block_attributes(
 ) -> BlockAttributes {
     let head = chain.head();
     let overrides =
-        HeaderOverrides::new(chain, head.number, usize::from(parent.number > head.number));
-    let block_time_ms = NextBlockOptions::read(chain, local).cluster_options.block_time_ms;
+        TestOverrides::read(chain).after_blocks(usize::from(parent.number > head.number));
+    let options = NextBlockOptions::new(&chain.settings(), local, &overrides);
+    let block_time_ms = options.cluster_options.block_time_ms;
     // The Engine API never repeats a timestamp.
     let earliest = earliest_block_timestamp(parent.timestamp, block_time_ms)
         .max(parent.timestamp.saturating_add(has_consensus_client.into()));
@@ -59,7 +59,7 @@ pub(crate) fn next_block_attributes(
     chain: &impl ChainView,
     local: &LocalBlockOptions,
     parent: &Sealed<Header>,
-    overrides: &HeaderOverrides,
+    overrides: &TestOverrides,
     time: BlockBuildTime,
     extra_data: Bytes,
 ) -> BlockAttributes {
@@ -68,17 +68,18 @@ pub(crate) fn next_block_attributes(
 
     let mut timestamp = time.timestamp;
     if settings.logged_kind().is_development || chain.is_forked_chain() {
-        let block_time_ms = NextBlockOptions::read(chain, local).cluster_options.block_time_ms;
+        let options = NextBlockOptions::new(&settings, local, overrides);
+        let block_time_ms = options.cluster_options.block_time_ms;
         let earliest = earliest_block_timestamp(parent.timestamp, block_time_ms);
         timestamp = controls.next_block_timestamp(time.now_ms, parent, earliest);
     }
     let timestamp = timestamp.max(settings.earliest_upgrade_timestamp(parent.number + 1));
 
-    let defaults = cluster_block_attributes(chain, local, parent, timestamp, extra_data);
+    let defaults = cluster_block_attributes(chain, local, overrides, parent, timestamp, extra_data);
     let next = &controls.next;
     BlockAttributes {
         base_fee: next.base_fee,
-        use_exact_gas_limit: overrides.has_exact_gas_limit,
+        use_exact_gas_limit: overrides.has_exact_gas_limit(),
         prev_randao: next.prev_randao.unwrap_or(defaults.prev_randao),
         parent_beacon_block_root: defaults
             .parent_beacon_block_root
@@ -100,38 +101,4 @@ pub(crate) struct BlockBuildTime {
     pub(crate) timestamp: u64,
     /// This member's clock, in milliseconds since 1970.
     pub(crate) now_ms: u64,
-}
-
-/// The overrides that test RPC methods (such as `anvil_*`) have set for the header of one block.
-#[derive(Debug)]
-pub(crate) struct HeaderOverrides {
-    development: Arc<DevelopmentChainState>,
-    /// The controls that remain after the unapplied blocks; `None` if there are no such blocks.
-    remaining_controls: Option<DevelopmentControls>,
-    has_exact_gas_limit: bool,
-}
-
-impl HeaderOverrides {
-    /// Returns the overrides that remain after `unapplied_count` blocks on top of the head have
-    /// consumed theirs.
-    pub(crate) fn new(chain: &impl ChainView, head: u64, unapplied_count: usize) -> Self {
-        let development = chain.development_state();
-        let has_exact_gas_limit =
-            development.has_exact_gas_limit_after(head + unapplied_count as u64);
-        let mut overrides = Self { development, remaining_controls: None, has_exact_gas_limit };
-        for _ in 0..unapplied_count {
-            overrides.remaining_controls = Some(overrides.controls().after_block());
-        }
-        overrides
-    }
-
-    /// Returns the mining and time settings that apply to the block.
-    pub(crate) fn controls(&self) -> &DevelopmentControls {
-        self.remaining_controls.as_ref().unwrap_or(&self.development.controls)
-    }
-
-    /// Returns whether anything but the timestamp is overridden.
-    pub(crate) fn has_any(&self) -> bool {
-        self.has_exact_gas_limit || !self.controls().has_no_header_overrides()
-    }
 }

@@ -4,7 +4,7 @@
 //! In rising order of precedence, options come from the genesis, a member's flags, the replicated
 //! settings, and test methods.
 
-use crate::ChainView;
+use crate::{ChainView, TestOverrides};
 use alloy_consensus::{Header, Sealed};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, keccak256};
@@ -87,10 +87,13 @@ pub struct NextBlockOptions {
 }
 
 impl NextBlockOptions {
-    /// Reads the next block's options from the chain, merged with this member's flags.
-    pub fn read(chain: &impl ChainView, local: &LocalBlockOptions) -> Self {
-        let controls = &chain.development_state().controls;
-        local.effective_options(&chain.settings(), controls, chain.head().number + 1)
+    /// Merges the settings, this member's flags and the overrides of test methods.
+    pub fn new(
+        settings: &ReplicatedSettings,
+        local: &LocalBlockOptions,
+        overrides: &TestOverrides,
+    ) -> Self {
+        local.effective_options(settings, overrides.controls(), overrides.head().number + 1)
     }
 
     /// Returns the intervals between blocks.
@@ -120,11 +123,14 @@ pub fn current_tx_admission_rules(chain: &impl ChainView) -> TxAdmissionRules {
 }
 
 /// Returns the base fee of a block on `parent`, or `None` before London.
-pub(crate) fn next_base_fee(chain: &impl ChainView, parent: &Sealed<Header>) -> Option<u64> {
-    let settings = chain.settings();
+pub(crate) fn next_base_fee(
+    settings: &ReplicatedSettings,
+    overrides: &TestOverrides,
+    parent: &Sealed<Header>,
+) -> Option<u64> {
     let attributes = BlockAttributes {
         timestamp: parent.timestamp,
-        base_fee: chain.development_state().controls.next.base_fee,
+        base_fee: overrides.controls().next.base_fee,
         gasless: settings.options_at(parent.number + 1).gasless,
         ..BlockAttributes::default()
     };
@@ -169,6 +175,7 @@ impl BlockProposer {
 pub fn cluster_block_attributes(
     chain: &impl ChainView,
     local: &LocalBlockOptions,
+    overrides: &TestOverrides,
     parent: &Sealed<Header>,
     timestamp: u64,
     extra_data: Bytes,
@@ -176,9 +183,7 @@ pub fn cluster_block_attributes(
     let settings = chain.settings();
     let genesis = chain.genesis();
     let number = parent.number + 1;
-    let options = local
-        .effective_options(&settings, &chain.development_state().controls, number)
-        .cluster_options;
+    let options = local.effective_options(&settings, overrides.controls(), number).cluster_options;
     let fixed_randao = genesis.options.fork.as_ref().and_then(|forked| forked.prev_randao);
     let has_beacon_root = settings.spec().is_cancun_active_at_timestamp(timestamp);
     BlockAttributes {

@@ -259,7 +259,7 @@ impl SimulatedChain {
             plan.execution_input();
         let mut built = build_block(spec, &state, parent, attributes, candidate_transactions)?;
         request.verify_batch_included(&built)?;
-        built.diff = plan.diff_with_dev_edits(self, built.diff, &state)?;
+        built.diff = plan.complete_diff(self, built.diff, &state)?;
         let mut trie = self.trie.clone();
         plan.unapplied_blocks.iter().for_each(|block| trie.update(&block.diff));
         trie.update(&built.diff);

@@ -21,7 +21,7 @@ use blockraft_primitives::{
 use blockraft_raft::{ProposeError, RaftNode, RaftStatus, ReadBarrierError, TaskSpawner};
 use blockraft_replica::{
     BlockBuildId, BlockBuildRequest, BlockProducer, BlockProducerAction, BlockProducerInput,
-    BlockProposal, DevChainTip, PrecheckAndPoolVerdicts, ProposalFailure, ProposedEntryId,
+    BlockProposal, PrecheckAndPoolVerdicts, ProposalFailure, ProposedEntryId,
     TxBatchAdmissionResponse,
 };
 use blockraft_scheduler::ExecutionDistributionPolicy;
@@ -423,15 +423,7 @@ impl BlockProducerTask {
             let built = build_replicable_block(&builder, &raft, &request);
             match &built {
                 Ok(_) => fitness.record_build_success(),
-                // After an instant build has failed, the batch is admitted. An ordinary build then
-                // reports any persistent error.
-                Err(_) if request.instant_mining_batch.is_some() => {}
-                Err(_) if request.is_superseded(&DevChainTip::read(&*builder.chain)) => {}
-                // A loaded block may have taken the place of the proposed parent.
-                Err(_)
-                    if !request.unapplied_blocks.is_empty()
-                        && builder.chain.store.development_state().controls.load_term.is_some() => {
-                }
+                Err(_) if request.is_failure_expected(&*builder.chain) => {}
                 Err(error) => {
                     if fitness.record_build_failure(request.last_dev_command_index) {
                         tracing::error!(

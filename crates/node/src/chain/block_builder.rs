@@ -202,7 +202,7 @@ impl BlockBuilder {
         let mut limit = TxSelectionLimit::FULL_BLOCK;
         loop {
             let (proposal, stages) = self.build_once(request, limit)?;
-            if let Some(smaller) = self.limits.reduced_selection_limit(&*self.chain, &proposal) {
+            if let Some(smaller) = self.limits.reduced_selection_limit(&proposal) {
                 limit = smaller;
                 tracing::warn!(
                     bytes = proposal.encoded_entry.len(),
@@ -244,7 +244,7 @@ impl BlockBuilder {
         // Edits by test methods say nothing about the cost of transactions.
         if let Some(time_max) = request.execution_time_max
             && !plan.execution_input().candidate_transactions.is_empty()
-            && store.development_state().account_edits_at_block(built.header.number - 1).is_none()
+            && !plan.overrides.has_account_edits()
         {
             self.capacity.lock().record_root(&built.transactions, stopwatch.elapsed(), time_max);
         }
@@ -289,8 +289,10 @@ impl BlockBuilder {
             })
         };
         // Other members may not have a fork's base values yet.
-        let mut source =
-            source_if_state_is_shared(!plan.has_overrides() && base.is_none(), &source);
+        let mut source = source_if_state_is_shared(
+            !plan.overrides.changes_execution() && base.is_none(),
+            &source,
+        );
         if source.is_ok() && request.instant_mining_batch.is_some() {
             source = Err(self
                 .distributor
@@ -315,7 +317,7 @@ impl BlockBuilder {
             |block: &BlockExecutionInput<'_>| self.distribute_execution(block, source, &state);
         let mut built =
             self.execute_candidates(&input, distribute, request.execution_time_max, &state)?;
-        built.diff = plan.diff_with_dev_edits(&*self.chain, built.diff, &state)?;
+        built.diff = plan.complete_diff(&*self.chain, built.diff, &state)?;
 
         let number = built.header.number;
         crate::observe::transaction_log::log_step(

@@ -12,7 +12,7 @@ use blockraft_execution::{
 };
 use blockraft_primitives::{ChainSpec, StateReader, Transaction};
 use blockraft_raft::RaftStatus;
-use blockraft_replica::{BlockProposer, cluster_block_attributes};
+use blockraft_replica::{BlockProposer, TestOverrides, cluster_block_attributes};
 use blockraft_scheduler::{
     ExecutorNodeStatus, PoolExecutionTask, WorkUnit, WorkUnitFencingToken, WorkUnitRefusal,
     WorkUnitTask,
@@ -136,6 +136,7 @@ impl BlockBuilder {
             ..cluster_block_attributes(
                 chain,
                 &chain.local_options,
+                &TestOverrides::read(chain),
                 parent,
                 work.timestamp,
                 origin.to_extra_data(),

@@ -21,7 +21,8 @@ use blockraft_execution::{
 use blockraft_primitives::{MemoryState, NodeId, ReplicatedSettings, Transaction};
 use blockraft_replica::{
     BlockBuildId, BlockBuildRequest, BlockProducerInput, BlockProposal, BlockProposer, ChainView,
-    LocalBlockOptions, UnappliedBlock, cluster_block_attributes, state_after_unapplied_blocks,
+    LocalBlockOptions, TestOverrides, UnappliedBlock, cluster_block_attributes,
+    state_after_unapplied_blocks,
 };
 use blockraft_scheduler::{
     BlockExecutionFeedback, BlockToExecute, ExecutionDistributionPolicy, ExecutionJobBlockSource,
@@ -122,7 +123,7 @@ impl SimulatedNode {
             return Some(serial_proposal);
         }
         let plan = self.chain.plan_block(request).expect("the block was just built");
-        if plan.has_overrides() {
+        if plan.overrides.changes_execution() {
             return Some(serial_proposal);
         }
         let BlockBuildInput { parent, attributes, candidate_transactions, .. } =
@@ -464,6 +465,7 @@ fn execute_work_unit(chain: &SimulatedChain, unit: &WorkUnit) -> Result<Vec<u8>,
         ..cluster_block_attributes(
             chain,
             &LocalBlockOptions::default(),
+            &TestOverrides::read(chain),
             &parent,
             work.timestamp,
             origin.to_extra_data(),
