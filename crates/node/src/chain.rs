@@ -5,12 +5,16 @@
 //! which may be some blocks ahead on a leader. [`BlockBuilder`] executes the blocks that the leader
 //! plans.
 
+pub(crate) mod distributed_execution;
 pub(crate) mod execution_audit;
+pub(crate) mod external_block_rules;
 pub(crate) mod persister;
 pub(crate) mod proposed_entry_cache;
 pub(crate) mod raft_state_machine;
 pub(crate) mod read_only_mode;
+pub(crate) mod run_block;
 pub(crate) mod skipped_log_entries;
+pub(crate) mod state_prefetch;
 pub(crate) mod state_transfer_donor;
 pub(crate) mod trie;
 
@@ -21,6 +25,7 @@ use crate::{
     peers::request_deadline::InFlightLeaderWrites,
 };
 use alloy_primitives::{Address, B256, U256};
+use block_threads::BlockThreadPool;
 use blockraft_api::{BadBlockCache, HeadHistory, TxTimeline, VisibleLogPosition};
 use blockraft_membership::AppliedHeadHistory;
 use blockraft_primitives::{
@@ -41,8 +46,8 @@ use tokio::sync::{broadcast, watch};
 use txpool_threads::TxPoolUpdateThreads;
 use visible_position::{applied_visible_position, startup_visible_position};
 
-pub(crate) use block_builder::{BlockBuilder, BlockBuilderOptions, ParentStateAvailability};
-pub(crate) use block_replay::BlockReplayError;
+pub(crate) use block_builder::BlockBuilder;
+pub(crate) use block_executor::BlockExecutor;
 pub(crate) use system_contracts::missing_system_contracts;
 pub(crate) use trie::HeadStateTrie;
 
@@ -51,6 +56,9 @@ pub(crate) use trie::HeadStateTrie;
 pub(crate) struct ReplicatedChain {
     pub(crate) store: Store,
     pub(crate) pool: Arc<RwLock<TransactionPool>>,
+    /// The threads that execute blocks and compute their roots. Sender recovery uses a different
+    /// pool, so that neither queues behind the other.
+    pub(crate) workers: Arc<BlockThreadPool>,
     pool_threads: Option<TxPoolUpdateThreads>,
     /// This node's block-building options, which the replicated settings override.
     pub(crate) local_options: LocalBlockOptions,
@@ -88,17 +96,26 @@ pub(crate) struct ReplicatedChain {
     pub(crate) next_fork_backend: Mutex<Option<ForkBackend>>,
 }
 
-/// Opens the state machine and the block builder on a store. Loads the trie, checks
-/// it against the head, and loads the pool.
+/// The options of this member's chain.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ChainOptions {
+    /// The block time and the fee recipient, unless they are set for all members.
+    pub(crate) local: LocalBlockOptions,
+    /// Number of block threads. Defaults to the number of cores.
+    pub(crate) threads: Option<usize>,
+}
+
+/// Opens the state machine on a store. Loads the trie, checks it against the head, and loads the
+/// pool.
 pub(crate) fn open_chain(
     store: Store,
-    options: BlockBuilderOptions,
+    options: ChainOptions,
     trie_memory_bytes: usize,
-) -> Result<(Arc<ReplicatedChain>, Arc<BlockBuilder>), NodeError> {
+) -> Result<Arc<ReplicatedChain>, NodeError> {
     system_contracts::warn_of_missing_system_contracts(&store)?;
     let thread_count =
         options.threads.unwrap_or_else(|| blockraft_storage::ResourceBudget::current().cores);
-    let workers = Arc::new(block_threads::BlockThreadPool::start(thread_count)?);
+    let workers = Arc::new(BlockThreadPool::start(thread_count)?);
     let trie = HeadStateTrie::open(store.clone(), workers.clone(), trie_memory_bytes)?;
     let chain = Arc::new(ReplicatedChain {
         pool: Arc::default(),
@@ -117,6 +134,7 @@ pub(crate) fn open_chain(
         head_journal: Mutex::default(),
         base_fee_history: Mutex::default(),
         trie,
+        workers,
         divergence: StateDivergenceReporter::new(store.clone()),
         audit: ExecutionAudit::default(),
         fork_backend: RwLock::default(),
@@ -125,8 +143,7 @@ pub(crate) fn open_chain(
     });
     *chain.pool.write() = chain.load_stored_pool()?;
     chain.restart_base_fee_history();
-    let builder = Arc::new(BlockBuilder::new(chain.clone(), workers));
-    Ok((chain, builder))
+    Ok(chain)
 }
 
 impl ReplicatedChain {
@@ -270,26 +287,23 @@ impl std::fmt::Debug for ReplicatedChain {
 mod account_prefetch;
 mod apply_log_entry;
 mod audit_budget;
-mod bal_execution;
 mod block_builder;
 mod block_capacity_estimate;
-mod block_replay;
+mod block_executor;
 mod block_threads;
 mod chain_view_adapter;
-mod distributed_execution;
 mod engine_payloads;
 mod fault_injection;
 mod fork_backend;
+mod fork_blocks;
 mod head_journal;
 mod lazy_thread_pool;
 mod remote_execution;
 mod settings_logging;
 mod state_divergence;
-mod state_prefetch;
 mod system_contracts;
 #[cfg(test)]
 pub(crate) mod tests;
 mod txpool_threads;
-mod uploaded_replay_block;
 mod visible_position;
 mod witness;

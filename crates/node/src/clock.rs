@@ -192,9 +192,14 @@ impl Stopwatch {
 
     /// Records the time since the start as a stage of the pipeline.
     pub(crate) fn record_stage(self, stage: &'static str) {
-        metrics::histogram!("blockraft_pipeline_stage_duration_seconds", "stage" => stage)
-            .record(self.0.elapsed().as_secs_f64());
+        record_stage_time(stage, self.elapsed());
     }
+}
+
+/// Records the duration of a stage of the pipeline.
+pub(crate) fn record_stage_time(stage: &'static str, time: Duration) {
+    metrics::histogram!("blockraft_pipeline_stage_duration_seconds", "stage" => stage)
+        .record(time.as_secs_f64());
 }
 
 #[cfg(test)]

@@ -2,7 +2,6 @@
 //! member that was called responds after it has applied them, so that its next read sees them.
 
 mod abandoned_load;
-pub(crate) mod block_replay;
 mod faucet_limit;
 pub(crate) mod fork_base;
 mod unwind_limit;

@@ -5,8 +5,10 @@
 //! the log. Valid ones are kept in memory, as diffs over the committed head, until a forkchoice
 //! update selects one. Other members execute a payload on demand.
 
+mod bal_execution;
 mod forkchoice;
 mod payload_builder;
+mod payload_executor;
 mod payload_validation;
 mod raft_proposer;
 mod sender_recovery;
@@ -15,13 +17,10 @@ mod side_chain_state;
 mod terminal_block;
 mod upstream_block_validation;
 
+pub(crate) use payload_executor::PayloadExecutor;
 pub(crate) use upstream_block_validation::{FetchedUpstreamBlock, UpstreamBlockRejection};
 
-use crate::{
-    chain::{BlockBuilder, ReplicatedChain},
-    error::NodeError,
-    peers::PeerClient,
-};
+use crate::{chain::ReplicatedChain, error::NodeError, peers::PeerClient};
 use alloy_consensus::{Block, Header, Sealed, TxEnvelope};
 use alloy_eips::eip7928::BlockAccessList;
 use alloy_primitives::{B256, Bytes};
@@ -51,7 +50,7 @@ const HEAD_RACE_ATTEMPT_COUNT_MAX: usize = 5;
 /// The task that serves Engine API calls, one at a time.
 pub(crate) struct EngineApiTask {
     chain: Arc<ReplicatedChain>,
-    builder: Arc<BlockBuilder>,
+    payload_executor: Arc<PayloadExecutor>,
     proposer: EngineEntryProposer,
     terminal_block: TerminalPowBlockFinder,
     payloads: PayloadTree,
@@ -75,11 +74,11 @@ struct UnvalidatedPayloadBlock<'a> {
 
 impl EngineApiTask {
     pub(crate) fn new(
-        builder: Arc<BlockBuilder>,
+        payload_executor: Arc<PayloadExecutor>,
         peers: &PeerClient,
         spawner: &TaskSpawner,
     ) -> Self {
-        let chain = builder.chain.clone();
+        let chain = payload_executor.chain.clone();
         let proposer = EngineEntryProposer {
             chain: chain.clone(),
             peers: peers.clone(),
@@ -89,7 +88,7 @@ impl EngineApiTask {
         Self {
             terminal_block: TerminalPowBlockFinder::new(terminal),
             chain,
-            builder,
+            payload_executor,
             proposer,
             payloads: PayloadTree::default(),
             builds: PayloadBuildJobs::default(),
@@ -236,9 +235,9 @@ impl EngineApiTask {
                     return Ok(not_terminal_block_status(&header));
                 }
                 Ok(header) => {
-                    let rules = PayloadValidationRules::new(&self.builder);
+                    let rules = PayloadValidationRules::new(&self.payload_executor);
                     payload_validation::validate_payload(
-                        &self.builder,
+                        &self.payload_executor,
                         &rules,
                         &branch,
                         &header,
@@ -323,9 +322,14 @@ impl EngineApiTask {
             let unwind_count = self.chain.store.unwind_count();
             let branch =
                 self.find_branch(parent, deadline).await?.ok_or(EngineApiError::UnknownPayload)?;
-            let rules = PayloadValidationRules::new(&self.builder);
+            let rules = PayloadValidationRules::new(&self.payload_executor);
             let building = || {
-                payload_builder::build_payload_on_branch(&self.builder, &rules, &branch, &request)
+                payload_builder::build_payload_on_branch(
+                    &self.payload_executor,
+                    &rules,
+                    &branch,
+                    &request,
+                )
             };
             match tokio::task::block_in_place(building) {
                 // Another member's client has moved the head meanwhile, so the parent is now on a

@@ -159,14 +159,15 @@ impl NodeServices {
     pub fn metrics_renderer(&self) -> impl Fn() -> String + Send + Sync + use<> {
         let metrics = self.metrics.clone();
         let store = self.chain.store.clone();
-        let codes = self.builder.code_cache.clone();
+        let codes = self.builder.executor.code_cache.clone();
         move || telemetry::render_metrics_page(&metrics, &store, &codes)
     }
 
     /// Starts the task behind the Engine API, and returns its queue.
     pub fn start_engine_api_task(&self) -> mpsc::Sender<EngineApiCall> {
         let (sender, calls) = mpsc::channel(ENGINE_CALL_QUEUE_LEN_MAX);
-        let engine = EngineApiTask::new(self.builder.clone(), &self.tasks.peers, &self.spawner);
+        let engine =
+            EngineApiTask::new(self.tasks.payloads.clone(), &self.tasks.peers, &self.spawner);
         self.spawner.spawn_critical("engine", engine.run(calls));
         sender
     }

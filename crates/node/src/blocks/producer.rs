@@ -435,7 +435,7 @@ impl BlockProducerTask {
             }
             // Fails only when the producer has stopped.
             let _ = messages.blocking_send(BlockProducerMessage::BuildFinished(build, built.ok()));
-            builder.apply_deferred_feedback();
+            builder.executor.update_planner();
         });
     }
 

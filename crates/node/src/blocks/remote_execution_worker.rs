@@ -1,7 +1,7 @@
 //! The task that executes work units for other members.
 
 use crate::{
-    chain::BlockBuilder, clock::Stopwatch, observe::remote_work_totals::WorkForPeersTotals,
+    chain::BlockExecutor, clock::Stopwatch, observe::remote_work_totals::WorkForPeersTotals,
 };
 use blockraft_primitives::{
     NodeId,
@@ -11,10 +11,10 @@ use blockraft_raft::{RaftStatus, TaskSpawner};
 use blockraft_replica::PeerResponse;
 use blockraft_scheduler::{
     RefusedWorkUnit, WorkUnit, WorkUnitAcceptance, WorkUnitFencingGuard, WorkUnitRefusal,
-    WorkUnitResult,
+    WorkUnitResult, WorkUnitTask,
 };
 use parking_lot::Mutex;
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 use tokio::{
     sync::{Semaphore, mpsc, oneshot, watch},
     time::{Instant, timeout_at},
@@ -36,16 +36,23 @@ struct QueuedWorkUnit {
     response_sender: oneshot::Sender<PeerResponse>,
 }
 
+/// Executes work units of blocks from outside the cluster, which only a higher crate can resolve.
+pub(crate) trait ExternalWorkUnits: fmt::Debug + Send + Sync {
+    /// Executes a work unit on the calling thread, and returns its encoded outcomes.
+    fn run(&self, unit: &WorkUnit) -> Result<Vec<u8>, WorkUnitRefusal>;
+}
+
 /// The task that executes work units (parts of blocks that other members build) on this member's
 /// state.
 #[derive(Clone)]
 pub(crate) struct WorkUnitExecutor {
-    pub(crate) builder: Arc<BlockBuilder>,
-    pub(crate) node_id: NodeId,
-    pub(crate) raft_status: watch::Receiver<RaftStatus>,
+    executor: Arc<BlockExecutor>,
+    external: Arc<dyn ExternalWorkUnits>,
+    node_id: NodeId,
+    raft_status: watch::Receiver<RaftStatus>,
     /// Index of the last applied log entry.
-    pub(crate) applied_index: watch::Receiver<u64>,
-    pub(crate) spawner: TaskSpawner,
+    applied_index: watch::Receiver<u64>,
+    spawner: TaskSpawner,
     guard: Arc<Mutex<WorkUnitFencingGuard>>,
 }
 
@@ -86,35 +93,42 @@ impl WorkUnitExecutorHandle {
 pub(crate) struct WorkUnitQueue(mpsc::Receiver<QueuedWorkUnit>);
 
 impl WorkUnitExecutor {
+    /// Creates the task, which does nothing until [`Self::run`] is called.
     pub(crate) fn new(
-        builder: Arc<BlockBuilder>,
+        executor: Arc<BlockExecutor>,
+        external: Arc<dyn ExternalWorkUnits>,
         node_id: NodeId,
         raft_status: watch::Receiver<RaftStatus>,
         applied_index: watch::Receiver<u64>,
         spawner: TaskSpawner,
     ) -> Self {
-        Self { builder, node_id, raft_status, applied_index, spawner, guard: Arc::default() }
+        Self {
+            executor,
+            external,
+            node_id,
+            raft_status,
+            applied_index,
+            spawner,
+            guard: Arc::default(),
+        }
     }
 
     /// Executes queued work units until the node stops. As many run concurrently as the node has
     /// block-building threads, which are idle on a follower.
     pub(crate) async fn run(self, mut queue: WorkUnitQueue) {
-        let permits = Arc::new(Semaphore::new(self.builder.thread_count()));
+        let permits = Arc::new(Semaphore::new(self.executor.thread_count()));
         let shutdown = self.spawner.shutdown.clone();
         loop {
-            let next = async {
-                // The semaphore is never closed.
-                let permit = permits.clone().acquire_owned().await.ok()?;
-                Some((permit, queue.0.recv().await?))
-            };
-            let Some(Some((permit, queued))) = shutdown.run_until_cancelled(next).await else {
+            let acquiring = permits.clone().acquire_owned();
+            let Some(Ok(permit)) = shutdown.run_until_cancelled(acquiring).await else { return };
+            let Some(Some(queued)) = shutdown.run_until_cancelled(queue.0.recv()).await else {
                 return;
             };
             metrics::gauge!("blockraft_queue_length", "queue" => "units").set(queue.0.len() as f64);
 
-            let executor = self.clone();
+            let task = self.clone();
             self.spawner.spawn(async move {
-                let response = executor.handle_work_unit(queued.unit).await;
+                let response = task.handle_work_unit(queued.unit).await;
                 drop(permit);
                 // The connection may be gone.
                 let _ = queued.response_sender.send(response);
@@ -127,10 +141,8 @@ impl WorkUnitExecutor {
         let executor_id = self.node_id;
         let result = match self.wait_for_parent(&unit).await {
             Ok(()) => {
-                let builder = self.builder.clone();
-                let raft_status = self.raft_status.clone();
-                let work = move || execute_work_unit(&builder, &unit, executor_id, &raft_status);
-                let running = self.spawner.tasks.spawn_blocking(work);
+                let tasks = self.spawner.tasks.clone();
+                let running = tasks.spawn_blocking(move || self.execute(&unit));
                 // A panic has been reported; the sender does the work itself.
                 running.await.unwrap_or(Err(WorkUnitRefusal::Failed))
             }
@@ -160,7 +172,7 @@ impl WorkUnitExecutor {
         let deadline = Instant::now() + Duration::from_millis(WORK_UNIT_PARENT_BLOCK_TIMEOUT_MS);
         loop {
             self.applied_index.borrow_and_update();
-            let sync_state = self.builder.chain.executor_sync_state(&self.raft_status.borrow());
+            let sync_state = self.executor.chain.executor_sync_state(&self.raft_status.borrow());
             match self.guard.lock().check(unit, &sync_state) {
                 WorkUnitAcceptance::Run => return Ok(()),
                 WorkUnitAcceptance::Refuse(refusal) => return Err(refusal),
@@ -173,32 +185,32 @@ impl WorkUnitExecutor {
             }
         }
     }
-}
 
-/// Executes a work unit on the calling thread, and records its metrics.
-fn execute_work_unit(
-    builder: &BlockBuilder,
-    unit: &WorkUnit,
-    executor_id: NodeId,
-    raft_status: &watch::Receiver<RaftStatus>,
-) -> Result<PeerResponse, WorkUnitRefusal> {
-    let stopwatch = Stopwatch::start();
-    let encoded_outcomes = builder.run_work_unit(unit, raft_status)?.into();
-    let unit_result = WorkUnitResult {
-        unit_id: unit.id,
-        executor: executor_id,
-        execution_time_us: stopwatch.elapsed_ns() / 1000,
-        encoded_outcomes,
-    };
-    stopwatch.record_stage("unit");
+    /// Executes a work unit on the calling thread, and records its metrics.
+    fn execute(&self, unit: &WorkUnit) -> Result<PeerResponse, WorkUnitRefusal> {
+        let stopwatch = Stopwatch::start();
+        let encoded_outcomes = match &unit.task {
+            WorkUnitTask::Pool(task) => {
+                self.executor.run_pool_share(&unit.id.fence, task, &self.raft_status)?
+            }
+            _ => self.external.run(unit)?,
+        };
+        let unit_result = WorkUnitResult {
+            unit_id: unit.id,
+            executor: self.node_id,
+            execution_time_us: stopwatch.elapsed_ns() / 1000,
+            encoded_outcomes: encoded_outcomes.into(),
+        };
+        stopwatch.record_stage("unit");
 
-    // A probe's outcomes are discarded, so it is not work for another member.
-    let is_probe = unit.id.job.is_probe();
-    let count = if is_probe { 0 } else { unit.task.transaction_count() };
-    metrics::counter!("blockraft_execution_probes_run_total").increment(is_probe.into());
-    metrics::counter!("blockraft_execution_units_run_total").increment((!is_probe).into());
-    metrics::counter!("blockraft_execution_unit_txs_total").increment(count as u64);
-    WorkForPeersTotals::add(&builder.chain.shared_work.executed_transactions, count);
+        // A probe's outcomes are discarded, so it is not work for another member.
+        let is_probe = unit.id.job.is_probe();
+        let count = if is_probe { 0 } else { unit.task.transaction_count() };
+        metrics::counter!("blockraft_execution_probes_run_total").increment(is_probe.into());
+        metrics::counter!("blockraft_execution_units_run_total").increment((!is_probe).into());
+        metrics::counter!("blockraft_execution_unit_txs_total").increment(count as u64);
+        WorkForPeersTotals::add(&self.executor.chain.shared_work.executed_transactions, count);
 
-    Ok(PeerResponse::WorkUnitExecuted(unit_result))
+        Ok(PeerResponse::WorkUnitExecuted(unit_result))
+    }
 }

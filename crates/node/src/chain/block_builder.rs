@@ -1,189 +1,59 @@
-//! Builds and executes blocks: those that a leader makes from the pool, and payloads of a consensus
-//! client.
+//! Builds the leader's next block: picks its transactions from the pool, executes them, computes
+//! the state root, and encodes the log entry.
 
 use super::{
-    ReplicatedChain,
-    account_prefetch::PrefetchedStateReader,
-    block_capacity_estimate::BlockCapacityEstimator,
-    block_threads::BlockThreadPool,
-    distributed_execution::{DistributedExecution, source_if_state_is_shared},
-    state_prefetch::{TrialRunner, prefetch_accounts},
-    uploaded_replay_block::{DeferredReplayMeasurements, StagedReplayBlock},
+    BlockExecutor, ReplicatedChain, account_prefetch::PrefetchedStateReader,
+    block_capacity_estimate::BlockCapacityEstimator, distributed_execution::Sharing,
+    fault_injection::maybe_corrupt_state_root, run_block::BlockRun,
+    state_prefetch::prefetch_accounts,
 };
 use crate::{
-    clock::{Stopwatch, measure_run_time},
+    clock::{Stopwatch, record_stage_time},
     error::NodeError,
-    observe::{block_timeline::BlockBuildTimes, execution_attribution::BlockExecutionRecord},
-    sharing::execution_distributor::ExecutionDistributor,
+    observe::{block_timeline::BlockBuildTimes, transaction_log::log_step},
 };
-use alloy_consensus::{Header, Sealed, Transaction as _};
-use alloy_primitives::U256;
-use blockraft_api::{ExecutionDisagreement, TxLocalExecutionReason};
+use alloy_consensus::{Header, Transaction as _};
+use blockraft_api::TxLocalExecutionReason;
 use blockraft_execution::{
-    BlockAttributes, BlockBuildInput, BlockExecutionInput, BuiltBlock, CodeCache, ExecutedBlock,
-    ExecutionDeadline, ExecutionError, ExecutionOptions, ParallelExecutionResult,
-    SpeculativeTxOutcome, SystemSlotSkippingReader, TxTimeoutWatchdog, build_block_parallel,
-    execute_block_parallel, next_block_header,
+    BlockBuildInput, BlockExecutionInput, BuiltBlock, ExecutionDeadline, ExecutionError,
+    ExecutionOptions, TxTimeoutWatchdog, build_block_parallel, next_block_header,
 };
-use blockraft_primitives::{
-    ChainSpec, ReplicatedSettings, StateReader, Transaction, TransactionDropReason,
-    limits::{CODE_CACHE_BYTES_MAX, ENGINE_PAYLOAD_BUILD_MS_MAX, TX_EXECUTION_SECONDS_MAX},
-};
+use blockraft_primitives::{StateReader, TransactionDropReason, limits::TX_EXECUTION_SECONDS_MAX};
 use blockraft_replica::{
-    BlockBuildPlan, BlockBuildRequest, BlockProposal, BlockSizeLimits, LocalBlockOptions,
-    TxSelectionLimit, state_after_unapplied_blocks,
+    BlockBuildPlan, BlockBuildRequest, BlockProposal, BlockSizeLimits, TxSelectionLimit,
+    state_after_unapplied_blocks,
 };
-use blockraft_scheduler::{ExecutionJobBlockSource, ExecutionTime, PoolBlockBuildParams};
-use blockraft_storage::budgeted_cache_bytes;
+use blockraft_scheduler::{ExecutionJobBlockSource, PoolBlockBuildParams};
+use blockraft_storage::StateView;
 use parking_lot::Mutex;
-use std::{
-    fmt,
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-/// Options of this node for building blocks.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct BlockBuilderOptions {
-    /// The block time and the fee recipient, unless they are set for all members.
-    pub(crate) local: LocalBlockOptions,
-    /// Number of block-building threads. Defaults to the number of cores.
-    pub(crate) threads: Option<usize>,
-}
-
-/// Builds and executes blocks on the chain's state.
+/// Builds blocks from the pool.
+#[derive(Debug)]
 pub(crate) struct BlockBuilder {
+    /// The chain on whose head the blocks are built.
     pub(crate) chain: Arc<ReplicatedChain>,
-    /// Caches the chain spec for payloads, paired with the chain spec that it was derived from.
-    payload_spec: Mutex<Option<(Arc<ChainSpec>, Arc<ChainSpec>)>>,
-    pub(super) capacity: Mutex<BlockCapacityEstimator>,
-    /// The block-building threads. Sender recovery uses a different pool, so that neither queues
-    /// behind the other.
-    pub(super) workers: Arc<BlockThreadPool>,
-    /// Cache of the contract bytecode that recent blocks have executed.
-    pub(crate) code_cache: CodeCache,
-    pub(super) trials: TrialRunner,
-    /// A block that exceeds these limits is built again with fewer transactions.
-    pub(super) limits: BlockSizeLimits,
+    /// Runs the blocks, with the help of other members.
+    pub(crate) executor: Arc<BlockExecutor>,
     /// Aborts transactions that run for too long while a block is built; the node ticks it every
     /// second.
     pub(crate) watchdog: TxTimeoutWatchdog,
-    /// The block of another chain that is being replayed, decoded and held in memory.
-    pub(super) staged_replay_block: Mutex<Option<Arc<StagedReplayBlock>>>,
-    pub(super) replay_feedback: Mutex<Option<DeferredReplayMeasurements>>,
-    /// Distributes block execution across members. Set once the node can reach other members.
-    pub(super) distributor: OnceLock<ExecutionDistributor>,
-}
-
-impl fmt::Debug for BlockBuilder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BlockBuilder").field("chain", &self.chain).finish_non_exhaustive()
-    }
-}
-
-/// Which members have the state of a payload's parent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ParentStateAvailability {
-    /// The parent is a canonical block, so every member has its state.
-    AllMembers,
-    /// The parent is a non-canonical payload, so only this node has its state.
-    LocalOnly,
-}
-
-/// Fails unless a header decodes to itself. The leader applies its own entries without decoding
-/// them, so it would otherwise acknowledge a block that no member can read.
-fn verify_header_round_trip(header: &Header) -> Result<(), NodeError> {
-    match alloy_rlp::decode_exact::<Header>(alloy_rlp::encode(header)) {
-        Ok(decoded) if decoded == *header => Ok(()),
-        _ => Err(NodeError::UndecodableHeader { number: header.number }),
-    }
-}
-
-/// Returns `spec` adjusted for payloads, which are all post-merge regardless of the merge's height.
-fn post_merge_spec(spec: &ChainSpec) -> ChainSpec {
-    let mut config = spec.config().clone();
-    config.terminal_total_difficulty.get_or_insert(U256::ZERO);
-    config.merge_netsplit_block.get_or_insert(1);
-    config.terminal_total_difficulty_passed = false;
-    // A chain without London has no payloads.
-    ChainSpec::new(&config).unwrap_or_else(|_| spec.clone())
-}
-
-/// Returns the rules of a block from outside the cluster. A followed chain has the rules of its
-/// settings, and may have blocks from before the merge.
-pub(super) fn spec_for_external_block(
-    settings: &ReplicatedSettings,
-    header: &Header,
-) -> Arc<ChainSpec> {
-    let spec = settings.spec();
-    if !settings.logged_kind().is_following() {
-        return Arc::new(post_merge_spec(spec));
-    }
-    // The upstream is trusted for the height of the merge.
-    let merge = if header.difficulty.is_zero() { Some(header.number) } else { None };
-    let merged = spec.terminal_total_difficulty().and_then(|_| spec.with_merge_block(merge).ok());
-    merged.map_or_else(|| spec.clone(), Arc::new)
+    /// Predicts how many candidates fit into a block's gas and time.
+    pub(super) capacity: Mutex<BlockCapacityEstimator>,
+    /// A block that exceeds these limits is built again with fewer transactions.
+    pub(super) limits: BlockSizeLimits,
 }
 
 impl BlockBuilder {
-    pub(super) fn new(chain: Arc<ReplicatedChain>, workers: Arc<BlockThreadPool>) -> Self {
-        let code_cache = CodeCache::new(budgeted_cache_bytes(CODE_CACHE_BYTES_MAX));
-        let trials = TrialRunner::new(chain.store.clone(), code_cache.clone());
+    /// Creates the builder of a chain, with its executor.
+    pub(crate) fn new(chain: Arc<ReplicatedChain>) -> Self {
         Self {
+            executor: Arc::new(BlockExecutor::new(chain.clone())),
             chain,
-            payload_spec: Mutex::default(),
-            capacity: Mutex::default(),
-            workers,
-            code_cache,
-            trials,
-            limits: BlockSizeLimits::default(),
             watchdog: TxTimeoutWatchdog::new(TX_EXECUTION_SECONDS_MAX),
-            staged_replay_block: Mutex::default(),
-            replay_feedback: Mutex::default(),
-            distributor: OnceLock::new(),
+            capacity: Mutex::default(),
+            limits: BlockSizeLimits::default(),
         }
-    }
-
-    /// Returns the chain spec for a consensus client's payloads.
-    pub(crate) fn payload_spec(&self) -> Arc<ChainSpec> {
-        let settings = self.chain.store.settings();
-        let mut cached = self.payload_spec.lock();
-        match &*cached {
-            Some((spec, payloads)) if Arc::ptr_eq(spec, settings.spec()) => payloads.clone(),
-            _ => {
-                let payloads = Arc::new(post_merge_spec(settings.spec()));
-                *cached = Some((settings.spec().clone(), payloads.clone()));
-                payloads
-            }
-        }
-    }
-
-    /// Returns the rules of a block from outside the cluster, as [`spec_for_external_block`] does,
-    /// but cached for payloads.
-    pub(crate) fn spec_for_external_block(&self, header: &Header) -> Arc<ChainSpec> {
-        let settings = self.chain.store.settings();
-        if settings.logged_kind().is_following() {
-            spec_for_external_block(&settings, header)
-        } else {
-            self.payload_spec()
-        }
-    }
-
-    /// Lets other members execute parts of the blocks that this node builds from now on.
-    pub(crate) fn set_distributor(&self, distributor: ExecutionDistributor) {
-        // The node calls this once.
-        let _ = self.distributor.set(distributor);
-    }
-
-    /// Returns the recorded cases in which two members returned different results for the same
-    /// transactions.
-    pub(crate) fn execution_disagreements(&self) -> Vec<ExecutionDisagreement> {
-        self.distributor.get().map(ExecutionDistributor::disagreements).unwrap_or_default()
-    }
-
-    /// Returns the number of block-building threads.
-    pub(crate) fn thread_count(&self) -> usize {
-        self.workers.thread_count_max()
     }
 
     /// Builds a block from the pool, and returns it with the times of its stages.
@@ -191,8 +61,11 @@ impl BlockBuilder {
         &self,
         request: &BlockBuildRequest,
     ) -> Result<(BlockProposal, BlockBuildTimes), NodeError> {
-        self.build_within_limits(request)
-            .inspect_err(|error| self.chain.divergence.report_if_wrong_state(error, None))
+        let built = self.build_within_limits(request);
+        if let Err(error) = &built {
+            self.chain.divergence.report_if_wrong_state(error, None);
+        }
+        built
     }
 
     fn build_within_limits(
@@ -233,7 +106,12 @@ impl BlockBuilder {
         plan.select_instant_batch(&*self.chain, request, limit)?;
         stages.cut_at = timelines.now();
 
-        let built = self.execute_plan(request, &mut plan)?;
+        let view = store.state_view(plan.head_number)?;
+        let built = match self.chain.fork_backend() {
+            None => self.execute_plan(request, &plan, view)?,
+            Some(fork) => self.execute_on_fork(&fork, request, &mut plan, view)?,
+        };
+        log_step(&built.transactions, format_args!("executed for block {}", built.header.number));
         request.verify_batch_included(&built)?;
         verify_header_round_trip(&built.header)?;
         stages.executed_at = timelines.now();
@@ -249,8 +127,7 @@ impl BlockBuilder {
             self.capacity.lock().record_root(&built.transactions, stopwatch.elapsed(), time_max);
         }
 
-        let root =
-            super::fault_injection::maybe_corrupt_state_root(store, built.header.number, root);
+        let root = maybe_corrupt_state_root(store, built.header.number, root);
         stages.root_computed_at = timelines.now();
 
         let proposal = plan.seal(built, root);
@@ -263,274 +140,146 @@ impl BlockBuilder {
     fn execute_plan(
         &self,
         request: &BlockBuildRequest,
-        plan: &mut BlockBuildPlan<'_>,
+        plan: &BlockBuildPlan<'_>,
+        view: StateView,
     ) -> Result<BuiltBlock, NodeError> {
-        let view = self.chain.store.state_view(plan.head_number)?;
-        let base = self.chain.fork_backend();
-        if let Some(base) = &base {
-            self.fetch_base_values(base, &view, plan)?;
-        }
+        let time_max = request.execution_time_max;
+        let input = self.input_within_time(request, plan);
+        let candidates = input.candidate_transactions;
 
+        let estimate =
+            self.capacity.lock().estimate(candidates, input.attributes.gas_limit, time_max);
+        let expected = &candidates[..estimate.count];
+        prefetch_accounts(&self.chain.store, expected);
+        let state = state_after_unapplied_blocks(view, plan.unapplied_blocks);
+        let state = PrefetchedStateReader::new(state, expected, &self.chain.workers);
+
+        let mut built = self.execute_candidates(&input, time_max, &state, |block| {
+            self.sharing(request, plan, block)
+        })?;
+        built.diff = plan.complete_diff(&*self.chain, built.diff, &state)?;
+        Ok(built)
+    }
+
+    /// Returns the plan's input, without the candidates whose state root would take too long.
+    pub(super) fn input_within_time<'a>(
+        &self,
+        request: &BlockBuildRequest,
+        plan: &'a BlockBuildPlan<'_>,
+    ) -> BlockBuildInput<'a> {
         let mut input = plan.execution_input();
         input.candidate_transactions = self
             .capacity
             .lock()
             .limit_by_root(input.candidate_transactions, request.execution_time_max);
+        input
+    }
 
-        let source = |count: usize| {
-            ExecutionJobBlockSource::Pool(PoolBlockBuildParams {
-                term: request.proposer.term,
-                timestamp: input.attributes.timestamp,
-                fee_recipient: input.attributes.fee_recipient,
-                gas_limit: input.attributes.gas_limit,
-                pool_log_index: plan.applied_log_index,
-                admission_ids: plan.admission_ids()[..count].to_vec(),
-                predicted_slots: Vec::new(),
-            })
+    /// Decides whether followers may execute parts of a planned block. They have its transactions
+    /// in their pools, so a work unit only names them.
+    fn sharing(
+        &self,
+        request: &BlockBuildRequest,
+        plan: &BlockBuildPlan<'_>,
+        block: &BlockExecutionInput<'_>,
+    ) -> Sharing {
+        if plan.overrides.changes_execution() {
+            return Sharing::Local(TxLocalExecutionReason::LocalState);
+        }
+        let Some(distributor) = self.executor.distributor() else {
+            return Sharing::Local(TxLocalExecutionReason::Off);
         };
-        // Other members may not have a fork's base values yet.
-        let mut source = source_if_state_is_shared(
-            !plan.overrides.changes_execution() && base.is_none(),
-            &source,
-        );
-        if source.is_ok() && request.instant_mining_batch.is_some() {
-            source = Err(self
-                .distributor
-                .get()
-                .map_or(TxLocalExecutionReason::Off, |it| it.small_block_reason()));
+        if request.instant_mining_batch.is_some() {
+            return Sharing::Local(distributor.small_block_reason());
         }
 
-        let state = state_after_unapplied_blocks(view, plan.unapplied_blocks);
-        // A read of a fork's state may be a request to its upstream.
-        let prefetched = if base.is_none() { input.candidate_transactions } else { &[] };
-        let estimate = self.capacity.lock().estimate(
-            prefetched,
-            input.attributes.gas_limit,
-            request.execution_time_max,
-        );
-        let prefetched = &prefetched[..estimate.count];
-        prefetch_accounts(&self.chain.store, prefetched);
-        let state = PrefetchedStateReader::new(state, prefetched, &self.workers);
-        let state = SystemSlotSkippingReader::new(state, base.as_ref().map(|_| &input));
-
-        let distribute =
-            |block: &BlockExecutionInput<'_>| self.distribute_execution(block, source, &state);
-        let mut built =
-            self.execute_candidates(&input, distribute, request.execution_time_max, &state)?;
-        built.diff = plan.complete_diff(&*self.chain, built.diff, &state)?;
-
-        let number = built.header.number;
-        crate::observe::transaction_log::log_step(
-            &built.transactions,
-            format_args!("executed for block {number}"),
-        );
-
-        if let Some(base) = &base {
-            base.block_until_replicated()?;
-        }
-        Ok(built)
-    }
-
-    /// Builds a payload for a consensus client.
-    pub(crate) fn build_payload(
-        &self,
-        parent: &Sealed<Header>,
-        attributes: &BlockAttributes,
-        candidate_transactions: &[Transaction],
-        availability: ParentStateAvailability,
-        state: &impl StateReader,
-    ) -> Result<BuiltBlock, ExecutionError> {
-        let spec = &*self.payload_spec();
-        let input = BlockBuildInput { spec, parent, attributes, candidate_transactions };
-        let source = |_: usize| {
-            ExecutionJobBlockSource::Payload(Arc::new(next_block_header(spec, parent, attributes)))
+        let attributes = plan.execution_input().attributes;
+        let params = PoolBlockBuildParams {
+            term: request.proposer.term,
+            timestamp: attributes.timestamp,
+            fee_recipient: attributes.fee_recipient,
+            gas_limit: attributes.gas_limit,
+            pool_log_index: plan.applied_log_index,
+            admission_ids: plan.admission_ids()[..block.transactions.len()].to_vec(),
+            predicted_slots: Vec::new(),
         };
-        let source =
-            source_if_state_is_shared(availability == ParentStateAvailability::AllMembers, &source);
-        self.execute_candidates(
-            &input,
-            |block| {
-                prefetch_accounts(&self.chain.store, block.transactions);
-                self.distribute_execution(block, source, state)
-            },
-            Some(Duration::from_millis(ENGINE_PAYLOAD_BUILD_MS_MAX)),
-            state,
-        )
+        Sharing::on_parent(block.header, ExecutionJobBlockSource::Pool(params))
     }
 
-    /// Executes a block from outside the cluster on its parent's state, and checks its header.
-    /// `pre_executed_tx_outcomes` are those of the first transactions, if they have run already.
-    pub(crate) fn execute_payload(
-        &self,
-        input: BlockExecutionInput<'_>,
-        pre_executed_tx_outcomes: Vec<(usize, SpeculativeTxOutcome)>,
-        availability: ParentStateAvailability,
-        state: &impl StateReader,
-    ) -> Result<ExecutedBlock, ExecutionError> {
-        let BlockExecutionInput { header, transactions, .. } = input;
-        let source = |_: usize| ExecutionJobBlockSource::Payload(Arc::new(header.clone()));
-        let source =
-            source_if_state_is_shared(availability == ParentStateAvailability::AllMembers, &source);
-        let DistributedExecution { outcomes: remote_tx_outcomes, samples, record } =
-            self.distribute_execution(&input, source, state);
-
-        let early_count = pre_executed_tx_outcomes.len();
-        prefetch_accounts(&self.chain.store, &transactions[early_count..]);
-        let trial_ns = self.run_trials_if_local(&input, early_count, &record).unwrap_or(0);
-
-        let planned = self.planned_execution_options(&input, &record);
-        let options = ExecutionOptions { remote_tx_outcomes, pre_executed_tx_outcomes, ..planned };
-        let (result, mut time) = self.run_timed_on_workers(transactions, || {
-            execute_block_parallel(&input, state, options)
-        })?;
-
-        // The cost model needs the time of the whole block, so that of the early transactions is
-        // extrapolated.
-        let per_tx_ns =
-            (trial_ns + time.wall_ns) / (transactions.len() - early_count).max(1) as u64;
-        time.wall_ns = per_tx_ns * transactions.len() as u64;
-        let record = BlockExecutionRecord {
-            used_outcomes: result.valid_remote_indices,
-            included_candidates: (0..transactions.len()).collect(),
-            ..record
-        };
-        let feedback =
-            samples.into_feedback(&record, &result.block.receipts, result.written_locations, time);
-
-        self.update_planner(transactions, &feedback);
-        self.record_execution(header, record, result.reexecuted_tx_count);
-        Ok(result.block)
-    }
-
-    /// Runs candidate transactions on the parent's state until the block is full or
-    /// `time_max` has passed. `distribute` receives the candidates that will probably
-    /// fit, and may have other members execute them.
-    pub(super) fn execute_candidates(
+    /// Runs candidate transactions on the parent's state until the block is full or `time_max` has
+    /// passed. `share` receives the candidates that will probably fit, and decides whether other
+    /// members may execute them.
+    pub(crate) fn execute_candidates(
         &self,
         input: &BlockBuildInput<'_>,
-        distribute: impl FnOnce(&BlockExecutionInput<'_>) -> DistributedExecution,
         time_max: Option<Duration>,
-        state: &impl StateReader,
+        state: &dyn StateReader,
+        share: impl FnOnce(&BlockExecutionInput<'_>) -> Sharing,
     ) -> Result<BuiltBlock, ExecutionError> {
-        let BlockBuildInput { spec, parent, attributes, candidate_transactions: transactions } =
-            *input;
-        let header = &next_block_header(spec, parent, attributes);
+        let header = next_block_header(input.spec, input.parent, input.attributes);
         let stopwatch = Stopwatch::start();
+        let run = self.estimated_run(input, &header, time_max);
+        let is_limited_by_time = run.is_limited_by_time;
+        let sharing = share(&run.block);
 
-        let estimate = self.capacity.lock().estimate(transactions, header.gas_limit, time_max);
-        let shared = &transactions[..estimate.count];
-        let block = BlockExecutionInput {
-            spec,
-            header,
-            transactions: shared,
-            ommers: &[],
-            withdrawals: &[],
-        };
-        let DistributedExecution { outcomes: remote_tx_outcomes, samples, record } =
-            distribute(&block);
-        let is_distributed = record.local_reason.is_none();
-        let trial_ns = self.run_trials_if_local(&block, 0, &record);
-
-        // The remaining candidates wait for the next block: here they would run while the other
-        // members are idle, or read their slots one by one.
-        let is_cut = (is_distributed || trial_ns.is_some()) && estimate.is_limited_by_time;
-        let candidate_transactions = if is_cut { shared } else { transactions };
-        let input = &BlockBuildInput { candidate_transactions, ..*input };
-        let watchdog = Some(self.watchdog.clone());
-        let planned = self.planned_execution_options(&block, &record);
-
-        // The time limit starts here, so that outcomes which other members have computed are not
-        // discarded.
-        let running = Stopwatch::start();
-        let deadline =
-            time_max.map(|time| ExecutionDeadline::new(move || running.elapsed() >= time));
-        let options = ExecutionOptions { remote_tx_outcomes, watchdog, deadline, ..planned };
-        let (result, mut time) = self.run_timed_on_workers(candidate_transactions, || {
-            build_block_parallel(input, state, options)
-        })?;
-        time.wall_ns += trial_ns.unwrap_or(0);
-        if is_distributed {
-            running.record_stage("commit");
-        }
-
-        let ParallelExecutionResult {
-            block,
-            valid_remote_indices: used_outcomes,
-            reexecuted_tx_count,
-            written_locations,
-            ..
-        } = result;
-        let record = BlockExecutionRecord {
-            used_outcomes,
-            included_candidates: block.included_indices.clone(),
-            ..record
-        };
+        let result =
+            self.executor.run_block(run, sharing, state, |transactions, mut options| {
+                // The time limit starts here, so that outcomes which other members have computed are
+                // not discarded.
+                if let Some(time_max) = time_max {
+                    let running = Stopwatch::start();
+                    options.deadline =
+                        Some(ExecutionDeadline::new(move || running.elapsed() >= time_max));
+                }
+                let options = ExecutionOptions { watchdog: Some(self.watchdog.clone()), ..options };
+                let input = BlockBuildInput { candidate_transactions: transactions, ..*input };
+                build_block_parallel(&input, state, options)
+            })?;
         let elapsed = stopwatch.elapsed();
-        let feedback = samples.into_feedback(&record, &block.receipts, written_locations, time);
-
-        match self.distributor.get() {
-            Some(distributor) if is_distributed => {
-                distributor.defer_feedback(candidate_transactions, feedback)
-            }
-            _ => self.update_planner(candidate_transactions, &feedback),
+        if result.record.local_reason.is_none() {
+            record_stage_time("commit", result.commit_time);
         }
-        self.record_execution(header, record, reexecuted_tx_count);
+        let block = self.executor.record_execution(&header, result);
 
         let gas_limits =
             block.transactions.iter().map(|tx| tx.gas_limit()).fold(0, u64::saturating_add);
         let is_overdue = time_max.is_some_and(|time_max| elapsed > time_max);
         let mut capacity = self.capacity.lock();
         capacity.record_gas(gas_limits, block.gas_used);
-        capacity.record_time(gas_limits, elapsed, estimate.is_limited_by_time || is_overdue);
+        capacity.record_time(gas_limits, elapsed, is_limited_by_time || is_overdue);
         Ok(block)
     }
 
-    /// Prefetches the slots of a block's calls from index `first` on, unless the block was
-    /// distributed. Returns the nanoseconds that the trial runs took, if the state is cold.
-    fn run_trials_if_local(
+    /// Returns the run of a block that offers the members those candidates that will probably fit.
+    pub(super) fn estimated_run<'a>(
         &self,
-        block: &BlockExecutionInput<'_>,
-        first: usize,
-        record: &BlockExecutionRecord,
-    ) -> Option<u64> {
-        let stopwatch = Stopwatch::start();
-        let indices = first..block.transactions.len();
-        if record.local_reason.is_some() && self.trials.prefetch_slots(block, indices) {
-            Some(stopwatch.elapsed_ns())
-        } else {
-            None
+        input: &BlockBuildInput<'a>,
+        header: &'a Header,
+        time_max: Option<Duration>,
+    ) -> BlockRun<'a> {
+        let candidates = input.candidate_transactions;
+        let estimate = self.capacity.lock().estimate(candidates, header.gas_limit, time_max);
+        let block = BlockExecutionInput {
+            spec: input.spec,
+            header,
+            transactions: &candidates[..estimate.count],
+            ommers: &[],
+            withdrawals: &[],
+        };
+        BlockRun {
+            candidates,
+            is_limited_by_time: estimate.is_limited_by_time,
+            ..BlockRun::whole(block)
         }
     }
+}
 
-    /// Runs and times a block on the workers. A single transaction runs on this thread, because
-    /// waking a worker takes longer than most transactions do.
-    pub(super) fn run_timed_on_workers<T: Send>(
-        &self,
-        transactions: &[Transaction],
-        run: impl FnOnce() -> Result<T, ExecutionError> + Send,
-    ) -> Result<(T, ExecutionTime), ExecutionError> {
-        if transactions.len() < 2 {
-            // Reading the CPU clocks would take four system calls.
-            let stopwatch = Stopwatch::start();
-            let result = run()?;
-            let time = ExecutionTime { wall_ns: stopwatch.elapsed_ns(), cpu_permille: 1000 };
-            return Ok((result, time));
-        }
-
-        let workers = self.workers.for_block(transactions.len());
-        let threads = workers.current_num_threads();
-        let (result, time) = workers.install(|| measure_run_time(threads, run));
-        self.workers.record_block(transactions.len(), time.wall_ns);
-        Ok((result?, time))
-    }
-
-    /// Returns the default execution options with this builder's code cache, as used for a share of
-    /// a block.
-    pub(crate) fn base_execution_options(&self) -> ExecutionOptions {
-        ExecutionOptions {
-            code_cache: Some(self.code_cache.clone()),
-            ..ExecutionOptions::default()
-        }
+/// Fails unless a header decodes to itself. The leader applies its own entries without decoding
+/// them, so it would otherwise acknowledge a block that no member can read.
+fn verify_header_round_trip(header: &Header) -> Result<(), NodeError> {
+    match alloy_rlp::decode_exact::<Header>(alloy_rlp::encode(header)) {
+        Ok(decoded) if decoded == *header => Ok(()),
+        _ => Err(NodeError::UndecodableHeader { number: header.number }),
     }
 }
 

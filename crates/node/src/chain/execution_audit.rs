@@ -5,7 +5,7 @@
 //! committed block stays in the chain of every member.
 
 use super::{
-    ReplicatedChain, audit_budget::AuditCpuBudget, block_builder::spec_for_external_block,
+    ReplicatedChain, audit_budget::AuditCpuBudget, external_block_rules::spec_for_external_block,
 };
 use crate::{clock, config::ExecutionAuditMode};
 use alloy_eips::Encodable2718;

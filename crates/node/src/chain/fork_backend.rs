@@ -1,22 +1,12 @@
-//! Manages a fork's access to its upstream state: replaces it when the chain is replaced, and
-//! fetches a block's base values in bulk before the block is built.
+//! Manages a fork's access to its upstream state, and replaces it when the chain is replaced.
 
-use super::{BlockBuilder, ReplicatedChain, apply_log_entry::AppliedEntryStepOutput};
+use super::{ReplicatedChain, apply_log_entry::AppliedEntryStepOutput};
 use crate::error::NodeError;
-use alloy_primitives::Address;
 use blockraft_api::HeadHistory;
-use blockraft_execution::{
-    BlockBuildInput, ExecutionError, SystemSlotSkippingReader, build_block_parallel,
-};
-use blockraft_primitives::limits::FORK_BUILD_FETCH_TIMEOUT_MS;
-use blockraft_replica::{
-    BlockBuildPlan, ChainEvent, LogEntryStepEffects, ReplaceChainStep, state_after_unapplied_blocks,
-};
-use blockraft_storage::{StateView, state_transfer::StagedGeneration};
-use blockraft_upstream::{
-    ForkBackend, ForkOriginBlock, SpeculativeForkStateReader, UpstreamStateKey,
-};
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use blockraft_replica::{ChainEvent, LogEntryStepEffects, ReplaceChainStep};
+use blockraft_storage::state_transfer::StagedGeneration;
+use blockraft_upstream::{ForkBackend, ForkOriginBlock};
+use std::sync::Arc;
 
 impl ReplicatedChain {
     /// Returns the backend that reads the upstream chain's state, if this chain is a fork.
@@ -107,80 +97,5 @@ impl ReplicatedChain {
         self.trie.reopen(&mut trie)?;
         *pool = self.load_stored_pool()?;
         Ok((Some(ChainEvent::BlocksRemoved(removed)), entry_result))
-    }
-}
-
-impl BlockBuilder {
-    /// Prefetches the upstream state values that a fork's candidate transactions read. Senders
-    /// whose values do not arrive in time are put on hold. Their transactions, and those of senders
-    /// already on hold, are excluded from the plan.
-    pub(super) fn fetch_base_values(
-        &self,
-        base: &ForkBackend,
-        view: &StateView,
-        plan: &mut BlockBuildPlan<'_>,
-    ) -> Result<(), NodeError> {
-        let input = plan.execution_input();
-        let unapplied = plan.unapplied_blocks;
-        let missing_in = |trial: &Arc<SpeculativeForkStateReader>,
-                          is_wanted: &dyn Fn(Address) -> bool|
-         -> Result<Vec<UpstreamStateKey>, NodeError> {
-            let wanted = input.candidate_transactions.iter().filter(|tx| is_wanted(tx.signer()));
-            let candidates: Vec<_> = wanted.cloned().collect();
-            let state =
-                state_after_unapplied_blocks(view.clone().with_fork_base(trial.clone()), unapplied);
-            let input = BlockBuildInput { candidate_transactions: &candidates, ..input };
-            let options = blockraft_execution::ExecutionOptions {
-                watchdog: Some(self.watchdog.clone()),
-                ..self.base_execution_options()
-            };
-            let state = SystemSlotSkippingReader::new(state, Some(&input));
-            let built = build_block_parallel(&input, &state, options);
-            let missing = trial.take_missing_keys();
-            match built {
-                Err(error @ ExecutionError::State(_)) if missing.is_empty() => Err(error.into()),
-                _ => Ok(missing),
-            }
-        };
-        let missing_for = |is_wanted: &dyn Fn(Address) -> bool| {
-            missing_in(&SpeculativeForkStateReader::new(base), is_wanted)
-        };
-        let mut held: BTreeSet<Address> = base.deferred_sender_reasons().into_keys().collect();
-        let trial = SpeculativeForkStateReader::for_block(base, input.candidate_transactions.len());
-        loop {
-            let missing = missing_in(&trial, &|sender| !held.contains(&sender))?;
-            let Err(error) = base
-                .fetch_with_timeout(&missing, Duration::from_millis(FORK_BUILD_FETCH_TIMEOUT_MS))
-            else {
-                if missing.is_empty() {
-                    break;
-                }
-                continue;
-            };
-            if !missing_for(&|_| false)?.is_empty() {
-                return Err(error.into());
-            }
-            let senders: BTreeSet<Address> = input
-                .candidate_transactions
-                .iter()
-                .map(|tx| tx.signer())
-                .filter(|sender| !held.contains(sender))
-                .collect();
-            let mut missing_by_sender = Vec::new();
-            for sender in &senders {
-                missing_by_sender.push((*sender, missing_for(&|other| other == *sender)?));
-            }
-            missing_by_sender.retain(|(_, keys)| !keys.is_empty());
-            if missing_by_sender.is_empty() {
-                // These keys are read only when the transactions run together.
-                missing_by_sender.extend(senders.last().map(|sender| (*sender, missing)));
-            }
-            for (sender, keys) in missing_by_sender {
-                base.defer_sender_transactions(sender, keys, &error);
-                held.insert(sender);
-            }
-        }
-        plan.exclude_candidates(|tx| held.contains(&tx.signer()), None);
-        Ok(())
     }
 }

@@ -37,7 +37,7 @@ pub(super) fn prefetch_senders(store: &Store, transactions: &[Transaction]) {
 }
 
 /// Prefetches the senders and recipients of transactions, if the page cache is cold.
-pub(super) fn prefetch_accounts(store: &Store, transactions: &[Transaction]) {
+pub(crate) fn prefetch_accounts(store: &Store, transactions: &[Transaction]) {
     let count = 2 * transactions.len();
     let senders = transactions.iter().map(|tx| tx.signer());
     let accounts = senders.chain(transactions.iter().filter_map(|tx| tx.to()));

@@ -1,6 +1,6 @@
 //! Tests of the state machine against a from-scratch root, over random blocks.
 
-use super::{BlockBuilder, BlockBuilderOptions, ReplicatedChain};
+use super::{BlockBuilder, ChainOptions, ReplicatedChain};
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope, transaction::Recovered};
 use alloy_genesis::Genesis;
 use alloy_primitives::{Address, B256, Bytes, TxKind, U256, address, hex, keccak256};
@@ -128,8 +128,9 @@ fn open_with_trie_memory_limit(
         fee_recipient: Some(Address::repeat_byte(0xfe)),
         ..LocalBlockOptions::default()
     };
-    let options = BlockBuilderOptions { local, threads: Some(2) };
-    super::open_chain(store, options, memory_bytes_max).unwrap()
+    let options = ChainOptions { local, threads: Some(2) };
+    let chain = super::open_chain(store, options, memory_bytes_max).unwrap();
+    (chain.clone(), Arc::new(BlockBuilder::new(chain)))
 }
 
 impl ChainTestHarness {

@@ -1,10 +1,11 @@
 //! Builds payloads for a consensus client, from the replicated pool.
 
 use super::{
+    payload_executor::PayloadExecutor,
     payload_validation::{PayloadValidationRules, parent_state_availability},
     side_chain_state::{branch_tip_header, branch_tip_state},
 };
-use crate::{chain::BlockBuilder, error::NodeError};
+use crate::error::NodeError;
 use alloy_consensus::{Block, BlockBody, Header, Sealed, TxEip4844Variant, TxEnvelope};
 use alloy_eips::{Encodable2718, eip4895::Withdrawals, eip7594::BlobTransactionSidecarVariant};
 use alloy_hardforks::EthereumHardforks;
@@ -86,15 +87,15 @@ pub(super) fn derive_payload_id(build: &PayloadBuildRequest) -> PayloadId {
 /// Builds, executes and seals a block at the tip of `branch`, with as many transactions as the log
 /// can carry.
 pub(super) fn build_payload_on_branch(
-    builder: &BlockBuilder,
+    payload_executor: &PayloadExecutor,
     rules: &PayloadValidationRules,
     branch: &PayloadBranch,
     request: &PayloadBuildAttributes,
 ) -> Result<(ValidatedPayload, BuiltPayload), NodeError> {
     let spec = &rules.spec;
-    let chain = &builder.chain;
+    let chain = &payload_executor.chain;
     let parent = branch_tip_header(chain, branch)?;
-    let attributes = payload_block_attributes(builder, rules, &parent, request);
+    let attributes = payload_block_attributes(payload_executor, rules, &parent, request);
     let is_osaka = spec.is_osaka_active_at_timestamp(request.timestamp);
     let base_fee =
         next_block_header(spec, &parent, &attributes).base_fee_per_gas.map_or(0, u128::from);
@@ -106,8 +107,13 @@ pub(super) fn build_payload_on_branch(
     let mut count = candidates.len();
     let built = loop {
         let access = parent_state_availability(branch);
-        let built =
-            builder.build_payload(&parent, &attributes, &candidates[..count], access, &state)?;
+        let built = payload_executor.build_payload(
+            &parent,
+            &attributes,
+            &candidates[..count],
+            access,
+            &state,
+        )?;
         match built.included_indices[..] {
             [_, _, ..] if estimate_log_entry_bytes(&built) > BLOCK_ENTRY_BYTES_MAX => {
                 count = built.included_indices[built.included_indices.len() / 2];
@@ -163,7 +169,7 @@ pub(super) fn build_payload_on_branch(
 
 /// Returns the attributes of the block that `request` asks for on `parent`.
 fn payload_block_attributes(
-    builder: &BlockBuilder,
+    payload_executor: &PayloadExecutor,
     rules: &PayloadValidationRules,
     parent: &Header,
     request: &PayloadBuildAttributes,
@@ -173,7 +179,9 @@ fn payload_block_attributes(
         fee_recipient: request.fee_recipient,
         gas_limit: request
             .target_gas_limit
-            .or_else(|| builder.chain.store.settings().options_at(parent.number + 1).gas_limit)
+            .or_else(|| {
+                payload_executor.chain.store.settings().options_at(parent.number + 1).gas_limit
+            })
             .unwrap_or(parent.gas_limit),
         prev_randao: request.prev_randao,
         extra_data: b"blockraft".as_slice().into(),

@@ -2,11 +2,13 @@
 
 use super::{
     UnvalidatedPayloadBlock,
+    payload_executor::ParentStateAvailability,
+    payload_executor::PayloadExecutor,
     sender_recovery::PayloadSenderRecovery,
     side_chain_state::{PayloadBranchState, branch_tip_state},
 };
 use crate::{
-    chain::{BlockBuilder, ParentStateAvailability, ReplicatedChain},
+    chain::ReplicatedChain,
     clock::Stopwatch,
     error::NodeError,
     import::{
@@ -56,22 +58,22 @@ pub(super) enum PayloadValidationResult {
 }
 
 impl PayloadValidationRules {
-    pub(super) fn new(builder: &BlockBuilder) -> Self {
-        let genesis = builder.chain.store.genesis();
+    pub(super) fn new(payload_executor: &PayloadExecutor) -> Self {
+        let genesis = payload_executor.chain.store.genesis();
         let header_rules = HeaderValidationRules {
             gasless: genesis.options.gasless,
             ..HeaderValidationRules::default()
         };
         let requires_system_contracts =
             !genesis.genesis.config.extra_fields.contains_key("blockraft");
-        Self { spec: builder.payload_spec(), header_rules, requires_system_contracts }
+        Self { spec: payload_executor.payload_spec(), header_rules, requires_system_contracts }
     }
 
     /// Returns the rules of a followed chain's block. A BlockRaFT cluster's blocks have the
     /// exceptions of its own chain.
-    pub(super) fn for_followed_block(builder: &BlockBuilder, header: &Header) -> Self {
-        let store = &builder.chain.store;
-        let spec = builder.spec_for_external_block(header);
+    pub(super) fn for_followed_block(payload_executor: &PayloadExecutor, header: &Header) -> Self {
+        let store = &payload_executor.chain.store;
+        let spec = payload_executor.spec_for_external_block(header);
         // Proof-of-authority rules decide on equal timestamps themselves, and such a genesis has
         // the `blockraft` key only for its block time.
         let is_poa = spec.poa_schedule().is_some();
@@ -98,7 +100,7 @@ impl PayloadValidationRules {
 /// means that this node could not determine the payload's validity. `recovered` holds the block's
 /// transactions with their senders, if the caller has them.
 pub(super) fn validate_payload(
-    builder: &BlockBuilder,
+    payload_executor: &PayloadExecutor,
     rules: &PayloadValidationRules,
     branch: &PayloadBranch,
     parent: &Sealed<Header>,
@@ -106,14 +108,20 @@ pub(super) fn validate_payload(
     recovered: Option<&[Transaction]>,
 ) -> Result<PayloadValidationResult, NodeError> {
     let UnvalidatedPayloadBlock { hash, block, access_list } = payload;
-    let chain = &builder.chain;
+    let chain = &payload_executor.chain;
     let state = branch_tip_state(chain, branch)?;
     let early_state = access_list.is_none().then_some(&state);
-    let (transactions, early) =
-        match validate_pre_execution(builder, rules, parent, block, recovered, early_state) {
-            Ok(checked) => checked,
-            Err(error) => return Ok(PayloadValidationResult::Invalid(Box::new(error))),
-        };
+    let (transactions, early) = match validate_pre_execution(
+        payload_executor,
+        rules,
+        parent,
+        block,
+        recovered,
+        early_state,
+    ) {
+        Ok(checked) => checked,
+        Err(error) => return Ok(PayloadValidationResult::Invalid(Box::new(error))),
+    };
     if !block.body.ommers.is_empty() {
         let ancestors = ancestors_for_ommer_check(chain, branch)?;
         if let Err(error) =
@@ -130,12 +138,12 @@ pub(super) fn validate_payload(
         root
     };
     let bal_result = match access_list {
-        Some(list) => builder.execute_with_bal(input, list, &state, root_of)?,
+        Some(list) => payload_executor.execute_with_bal(input, list, &state, root_of)?,
         None => None,
     };
     let executed = match bal_result {
         Some((executed, root)) => Ok((executed, Some(root))),
-        None => execute_without_bal(builder, input, early, branch, &state)?
+        None => execute_without_bal(payload_executor, input, early, branch, &state)?
             .map(|executed| (executed, None))
             .map_err(|error| refine_bal_error(error, access_list, transactions.len())),
     };
@@ -183,7 +191,7 @@ pub(super) fn validate_payload(
 /// Runs the checks that need no execution, and returns the transactions with their senders. Given
 /// the parent's `state`, execution may begin during sender recovery.
 fn validate_pre_execution(
-    builder: &BlockBuilder,
+    payload_executor: &PayloadExecutor,
     rules: &PayloadValidationRules,
     parent: &Sealed<Header>,
     block: &Block<TxEnvelope>,
@@ -197,10 +205,11 @@ fn validate_pre_execution(
     if let Some(recovered) = recovered {
         return Ok((recovered.to_vec(), Vec::new()));
     }
-    let recovery = PayloadSenderRecovery::new(builder, spec, number, &block.body.transactions);
+    let recovery =
+        PayloadSenderRecovery::new(payload_executor, spec, number, &block.body.transactions);
     let (transactions, early) = match state {
         Some(state) => {
-            recovery.recover_and_execute(builder, &to_block_input(spec, block, &[]), state)
+            recovery.recover_and_execute(payload_executor, &to_block_input(spec, block, &[]), state)
         }
         None => (recovery.recover(), Vec::new()),
     };
@@ -230,7 +239,7 @@ fn refine_bal_error(
 /// Executes a block without using a block access list. The inner error means an invalid block or a
 /// failed state read.
 fn execute_without_bal(
-    builder: &BlockBuilder,
+    payload_executor: &PayloadExecutor,
     input: BlockExecutionInput<'_>,
     early: PreExecutedTxOutcomes,
     branch: &PayloadBranch,
@@ -239,16 +248,16 @@ fn execute_without_bal(
     let execution = Stopwatch::start();
     let mut failure = None;
     let executed = if input.spec.is_byzantium_active_at_block(input.header.number) {
-        builder.execute_payload(input, early, parent_state_availability(branch), state)
+        payload_executor.execute_payload(input, early, parent_state_availability(branch), state)
     } else {
         // Receipts carry the state root after their transaction. These changes belong to no block,
         // so they get no hash.
         execute_block_with_intermediate_roots(&input, state, &mut |diff| {
-            let root =
-                builder
-                    .chain
-                    .trie
-                    .state_root_on_branch(branch, &Arc::new(diff.clone()), |_| B256::ZERO);
+            let root = payload_executor.chain.trie.state_root_on_branch(
+                branch,
+                &Arc::new(diff.clone()),
+                |_| B256::ZERO,
+            );
             root.unwrap_or_else(|error| {
                 failure = Some(error);
                 B256::ZERO

@@ -4,11 +4,9 @@
 //! The overlap matters for blocks whose transactions depend on each other: their execution uses one
 //! core, and recovery the others.
 
-use crate::{
-    chain::BlockBuilder,
-    sharing::sender_recovery::{
-        SENDER_RECOVERY_CHUNK_LEN_MAX, recover_senders_in_parallel, recover_senders_serially,
-    },
+use super::payload_executor::PayloadExecutor;
+use crate::sharing::sender_recovery::{
+    SENDER_RECOVERY_CHUNK_LEN_MAX, recover_senders_in_parallel, recover_senders_serially,
 };
 use alloy_consensus::{Transaction as _, TxEnvelope};
 use blockraft_execution::{
@@ -51,13 +49,13 @@ pub(super) struct PayloadSenderRecovery<'a> {
 impl<'a> PayloadSenderRecovery<'a> {
     /// Looks up the transactions of block `number` in the pool.
     pub(super) fn new(
-        builder: &BlockBuilder,
+        payload_executor: &PayloadExecutor,
         spec: &'a ChainSpec,
         block_number: u64,
         transactions: &'a [TxEnvelope],
     ) -> Self {
         let mut pooled: Vec<Option<Transaction>> = {
-            let pool = builder.chain.pool.read();
+            let pool = payload_executor.chain.pool.read();
             let by_hash =
                 |tx: &TxEnvelope| pool.get_by_hash(tx.tx_hash()).map(|(_, tx)| tx.clone());
             transactions.iter().map(by_hash).collect()
@@ -80,7 +78,7 @@ impl<'a> PayloadSenderRecovery<'a> {
     /// transactions of `input` are not used.
     pub(super) fn recover_and_execute(
         &self,
-        builder: &BlockBuilder,
+        payload_executor: &PayloadExecutor,
         input: &BlockExecutionInput<'_>,
         state: &dyn StateReader,
     ) -> (SenderRecoveryResult, Vec<(usize, SpeculativeTxOutcome)>) {
@@ -96,7 +94,7 @@ impl<'a> PayloadSenderRecovery<'a> {
         let mut outcomes = Vec::new();
         let recovered = self.recover_concurrently_with(threads - 1, |groups| {
             let groups = &mut groups.take_while(is_short);
-            let options = builder.base_execution_options();
+            let options = payload_executor.executor.base_options();
             // The execution of the whole block reports a failure.
             outcomes = execute_block_prefix(input, state, groups, options).unwrap_or_default();
         });

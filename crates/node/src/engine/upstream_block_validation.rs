@@ -51,11 +51,12 @@ impl EngineApiTask {
         FetchedUpstreamBlock { hash, block, access_list, transactions }: &FetchedUpstreamBlock,
     ) -> Result<Option<UpstreamBlockRejection>, NodeError> {
         let parent = branch_tip_header(&self.chain, branch)?;
-        let rules = PayloadValidationRules::for_followed_block(&self.builder, &block.header);
+        let rules =
+            PayloadValidationRules::for_followed_block(&self.payload_executor, &block.header);
         let payload =
             UnvalidatedPayloadBlock { hash: *hash, block, access_list: access_list.as_ref() };
         match payload_validation::validate_payload(
-            &self.builder,
+            &self.payload_executor,
             &rules,
             branch,
             &parent,

@@ -2,7 +2,7 @@
 
 use crate::{
     NodeError, PersistentForkOptions,
-    chain::{self, BlockBuilderOptions, ReplicatedChain, persister::PersistBacklogLimit, trie},
+    chain::{self, ChainOptions, ReplicatedChain, persister::PersistBacklogLimit, trie},
     development::fork_base::ForkBaseTask,
 };
 use blockraft_primitives::{LogEntry, RaftLogPosition};
@@ -83,10 +83,10 @@ fn apply_remaining_log(store: &Store) -> Result<(), NodeError> {
         store.set_fork_base(Arc::new(base.clone()));
     }
     let local = LocalBlockOptions::default();
-    let options = BlockBuilderOptions { local, threads: None };
+    let options = ChainOptions { local, threads: None };
     let trie_memory_bytes = trie::default_trie_memory_bytes();
     let backlog_limit = PersistBacklogLimit::new(trie_memory_bytes);
-    let (chain, _) = chain::open_chain(store.clone(), options, trie_memory_bytes)?;
+    let chain = chain::open_chain(store.clone(), options, trie_memory_bytes)?;
     chain.set_fork_backend(base);
     chain.restore_submitted_payloads()?;
     let committed = read_committed_index(&log)?;

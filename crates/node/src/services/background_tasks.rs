@@ -18,9 +18,10 @@ use crate::{
         tx_gateway::TransactionGateway,
     },
     chain::{BlockBuilder, ReplicatedChain, persister::PersistenceService, read_only_mode},
-    development::{DevCommandService, LocalLoadActivity, block_replay::BlockReplayService},
-    engine::EngineApiTask,
+    development::{DevCommandService, LocalLoadActivity},
+    engine::{EngineApiTask, PayloadExecutor},
     error::NodeError,
+    external_work_units::ExternalBlockWorker,
     follow::{FollowService, UpstreamFollowTask, UpstreamSources},
     health::{
         cluster_status::ClusterStatusTask, leader_fitness::LeaderFitness,
@@ -39,6 +40,7 @@ use crate::{
         split_brain::{SplitBrainDetector, is_cluster_built_chain},
     },
     peers::PeerClient,
+    replay::BlockReplayService,
     settings::SettingsService,
     sharing::{
         cluster_watcher::SchedulerEventSource, execution_distributor::ExecutionDistributor,
@@ -85,6 +87,7 @@ pub(super) struct NodeTaskHandles {
     /// The service that executes the commands of test methods; `None` unless this is a development
     /// chain.
     pub(super) development: Option<DevCommandService>,
+    pub(super) payloads: Arc<PayloadExecutor>,
     pub(super) replayer: Arc<BlockReplayService>,
     pub(super) follow: Arc<FollowService>,
     pub(super) settings: SettingsService,
@@ -129,11 +132,16 @@ impl NodeTaskHandles {
         launcher.start_state_transfer(&consensus, &cluster);
         let fitness = launcher.start_fitness(persistence);
         let settings = launcher.start_settings();
-        let executor = launcher.start_executor();
+        let payloads = Arc::new(PayloadExecutor::new(builder.clone()));
+        let replayer = Arc::new(BlockReplayService::new(&builder.executor, peers.clone(), spawner));
+        let executor = launcher.start_executor(ExternalBlockWorker {
+            payloads: payloads.clone(),
+            replays: replayer.clone(),
+        });
         launcher.start_work_sharing();
         let producer = launcher.start_producer(&fitness);
         let submissions = launcher.start_gateway(&producer, &cluster);
-        let follow = launcher.start_following(sources, &settings, &producer, &fitness);
+        let follow = launcher.start_following(sources, &payloads, &settings, &producer, &fitness);
         let scrub_failure = launcher.start_scrub();
         launcher.start_block_maintenance();
         launcher.start_operator_socket(&settings, &follow, &cluster);
@@ -153,7 +161,7 @@ impl NodeTaskHandles {
             launcher.monitor.clone(),
             Arc::new(PeerRequestRouter(Arc::new(PeerServices {
                 chain: chain.clone(),
-                builder: builder.clone(),
+                replayer: replayer.clone(),
                 cluster: cluster.clone(),
                 peers: peers.clone(),
                 producer: producer.clone(),
@@ -170,7 +178,8 @@ impl NodeTaskHandles {
         )?;
         Ok(Self {
             kind,
-            replayer: Arc::new(BlockReplayService::new(builder.clone(), peers.clone(), spawner)),
+            payloads,
+            replayer,
             raft: peers.raft.clone(),
             peers,
             forwarded_call_handler,
@@ -379,13 +388,14 @@ impl TaskLauncher<'_> {
     }
 
     /// Starts the task that executes parts of the blocks that other members build.
-    fn start_executor(&self) -> WorkUnitExecutorHandle {
+    fn start_executor(&self, external: ExternalBlockWorker) -> WorkUnitExecutorHandle {
         let node_id = self.peers.local_id();
         let (handle, queue) = WorkUnitExecutorHandle::channel(node_id);
         let raft = self.peers.raft.status();
         let progress = self.peers.applied_index.clone();
         let executor = WorkUnitExecutor::new(
-            self.builder.clone(),
+            self.builder.executor.clone(),
+            Arc::new(external),
             node_id,
             raft,
             progress,
@@ -399,7 +409,7 @@ impl TaskLauncher<'_> {
     fn start_work_sharing(&self) {
         let options = &self.config.block_production;
         let spawner = self.spawner;
-        let threads = self.builder.thread_count();
+        let threads = self.builder.executor.thread_count();
         let watcher = SchedulerEventSource {
             raft_status: self.peers.raft.status(),
             head_changes: self.chain.head_history.updates.subscribe(),
@@ -412,7 +422,7 @@ impl TaskLauncher<'_> {
             options.execution_distribution,
         );
         spawner.spawn_critical("distributor", distributor.clone().watch_cluster(watcher));
-        self.builder.set_distributor(distributor);
+        self.builder.executor.set_distributor(distributor);
     }
 
     /// Starts the task that admits transactions and builds blocks while this node leads.
@@ -483,6 +493,7 @@ impl TaskLauncher<'_> {
     fn start_following(
         &self,
         sources: UpstreamSources,
+        payloads: &Arc<PayloadExecutor>,
         settings: &SettingsService,
         producer: &BlockProducerHandle,
         fitness: &Arc<LeaderFitness>,
@@ -490,7 +501,7 @@ impl TaskLauncher<'_> {
         let service = Arc::new(FollowService::new(settings.clone(), producer.clone(), sources));
         let task = UpstreamFollowTask {
             service: service.clone(),
-            engine: EngineApiTask::new(self.builder.clone(), self.peers, self.spawner),
+            engine: EngineApiTask::new(payloads.clone(), self.peers, self.spawner),
             fitness: fitness.clone(),
             spawner: self.spawner.clone(),
         };

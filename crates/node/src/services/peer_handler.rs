@@ -3,9 +3,9 @@
 use crate::{
     admin::cluster_report::ClusterReporter,
     blocks::{producer::BlockProducerHandle, remote_execution_worker::WorkUnitExecutorHandle},
-    chain::{BlockBuilder, ReplicatedChain},
+    chain::ReplicatedChain,
     compat::unsupported_release,
-    development::{DevCommandService, block_replay, fork_base},
+    development::{DevCommandService, fork_base},
     follow::FollowService,
     health::{leader_fitness::LeaderFitness, peer_monitor::PeerMonitor},
     maintenance::block_storage,
@@ -16,6 +16,7 @@ use crate::{
         request_deadline::{PeerDeadlineMessage, encode_clock_response},
         serve_proposal, serve_read_barrier,
     },
+    replay::BlockReplayService,
     settings::SettingsService,
     sharing::sender_recovery::recover_senders,
 };
@@ -49,7 +50,7 @@ impl fmt::Debug for PeerRequestRouter {
 /// The services that respond to other members.
 pub(super) struct PeerServices {
     pub(super) chain: Arc<ReplicatedChain>,
-    pub(super) builder: Arc<BlockBuilder>,
+    pub(super) replayer: Arc<BlockReplayService>,
     pub(super) cluster: watch::Receiver<ClusterStatus>,
     pub(super) peers: PeerClient,
     pub(super) producer: BlockProducerHandle,
@@ -142,7 +143,8 @@ impl PeerServices {
             }
             .boxed(),
             PeerMessageKind::Replay => async move {
-                block_replay::respond_to_stage_request(self.builder.clone(), payload).await
+                self.replayer.stage(payload).await.map_err(handler_error)?;
+                Ok(Bytes::new())
             }
             .boxed(),
         }

@@ -8,6 +8,8 @@ use crate::{
     error::NodeError,
     follow::FollowService,
     peers::{LeaderRequestError, PeerClient},
+    replay::BlockReplayService,
+    sharing::execution_distributor::ExecutionDistributor,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, U256};
@@ -171,7 +173,12 @@ impl RpcBackend for NodeRpcBackend {
     }
 
     fn execution_evidence(&self) -> Vec<ExecutionEvidence> {
-        let disagreements = self.builder.execution_disagreements().into_iter();
+        let disagreements = self
+            .builder
+            .executor
+            .distributor()
+            .into_iter()
+            .flat_map(ExecutionDistributor::disagreements);
         let differences = self.chain.audit.differences.borrow().clone().into_iter();
         disagreements
             .map(ExecutionEvidence::Disagreement)
@@ -287,7 +294,7 @@ impl RpcBackend for NodeRpcBackend {
 struct DevelopmentRpcBackend {
     chain: Arc<ReplicatedChain>,
     service: DevCommandService,
-    replayer: Arc<crate::development::block_replay::BlockReplayService>,
+    replayer: Arc<BlockReplayService>,
     fork_opener: Option<Arc<dyn ForkOpener>>,
 }
 

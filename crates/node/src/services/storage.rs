@@ -3,8 +3,7 @@
 use crate::{
     NodeServicesConfig,
     chain::{
-        self, BlockBuilder, BlockBuilderOptions, ReplicatedChain, persister::PersistenceService,
-        trie,
+        self, BlockBuilder, ChainOptions, ReplicatedChain, persister::PersistenceService, trie,
     },
     development::fork_base::ForkBaseTask,
     error::NodeError,
@@ -74,7 +73,7 @@ pub(super) async fn open_storage(
                 "--trie-checkpoint has no effect: the state trie is always kept on disk; remove the flag"
             );
         }
-        let block_options = BlockBuilderOptions {
+        let block_options = ChainOptions {
             local: LocalBlockOptions {
                 block_time_ms: config.block_production.block_time_ms,
                 empty_block_time_ms: config.block_production.empty_block_time_ms,
@@ -93,13 +92,13 @@ pub(super) async fn open_storage(
         if let Some(base) = &base {
             store.set_fork_base(Arc::new(base.clone()));
         }
-        let (chain, builder) =
+        let chain =
             chain::open_chain(store.clone(), block_options, trie_memory_bytes(&config))?;
         chain.set_fork_backend(base);
         if is_driven {
             chain.restore_submitted_payloads()?;
         }
-        Ok((builder, maintenance))
+        Ok((Arc::new(BlockBuilder::new(chain)), maintenance))
     });
     opening.await.map_err(|_| OPEN_TASK_ENDED_ERROR)?
 }

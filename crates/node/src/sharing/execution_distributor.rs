@@ -151,7 +151,7 @@ pub(crate) struct ExecutionDistributor {
 
 /// An executed block that the execution planner has not learned from yet.
 #[derive(Debug)]
-struct DeferredSchedulerFeedback {
+pub(crate) struct DeferredSchedulerFeedback {
     transactions: Vec<Transaction>,
     feedback: BlockExecutionFeedback,
 }
@@ -342,15 +342,6 @@ impl ExecutionDistributor {
         self.runner.with_tracker(|tracker| tracker.plan_local_execution(transactions))
     }
 
-    /// Updates the execution planner with the measurements of an executed block.
-    pub(crate) fn update_planner(
-        &self,
-        transactions: &[Transaction],
-        feedback: &BlockExecutionFeedback,
-    ) {
-        self.runner.with_tracker(|tracker| tracker.update_predictions(transactions, feedback));
-    }
-
     /// Saves an executed block's feedback for [`Self::apply_deferred_feedback`], which runs before
     /// the next block is planned at the latest.
     pub(crate) fn defer_feedback(
@@ -358,8 +349,13 @@ impl ExecutionDistributor {
         transactions: &[Transaction],
         feedback: BlockExecutionFeedback,
     ) {
-        *self.deferred_feedback.lock() =
-            Some(DeferredSchedulerFeedback { transactions: transactions.to_vec(), feedback });
+        let transactions = transactions.to_vec();
+        let mut deferred = self.deferred_feedback.lock();
+        if let Some(earlier) =
+            deferred.replace(DeferredSchedulerFeedback { transactions, feedback })
+        {
+            self.apply_feedback(&earlier);
+        }
     }
 
     /// Updates the execution planner with the block that [`Self::defer_feedback`] saved, if there
@@ -367,9 +363,20 @@ impl ExecutionDistributor {
     pub(crate) fn apply_deferred_feedback(&self) {
         // The lock is held throughout, so that the next plan waits for the update.
         let mut deferred = self.deferred_feedback.lock();
-        if let Some(DeferredSchedulerFeedback { transactions, feedback }) = deferred.take() {
-            self.update_planner(&transactions, &feedback);
+        if let Some(block) = deferred.take() {
+            self.apply_feedback(&block);
         }
+    }
+
+    /// Removes the saved feedback, so that the next block is planned without it.
+    pub(crate) fn take_deferred_feedback(&self) -> Option<DeferredSchedulerFeedback> {
+        self.deferred_feedback.lock().take()
+    }
+
+    /// Updates the execution planner with the measurements of an executed block.
+    pub(crate) fn apply_feedback(&self, block: &DeferredSchedulerFeedback) {
+        let DeferredSchedulerFeedback { transactions, feedback } = block;
+        self.runner.with_tracker(|tracker| tracker.update_predictions(transactions, feedback));
     }
 
     /// Publishes the counters of work units and distribution decisions.

@@ -1,15 +1,11 @@
 //! Blocks that are truncated by the limits on entry size, receipt size and execution time.
 
 use super::*;
-use crate::{
-    chain::{
-        block_capacity_estimate::BlockCapacityEstimator,
-        distributed_execution::DistributedExecution,
-    },
-    observe::execution_attribution::BlockExecutionRecord,
+use crate::chain::{
+    block_capacity_estimate::BlockCapacityEstimator, distributed_execution::Sharing,
 };
 use blockraft_api::TxLocalExecutionReason;
-use blockraft_execution::{BlockAttributes, BlockBuildInput, BlockExecutionInput};
+use blockraft_execution::{BlockAttributes, BlockBuildInput, next_block_header};
 use blockraft_replica::{BlockBuildPlan, TxSelectionLimit};
 use std::time::Duration;
 
@@ -91,14 +87,19 @@ fn only_a_distributed_block_that_is_limited_by_time_ends_with_the_shared_transac
             ..plan.execution_input()
         };
         let row = format!("{gas_limit} gas, {time_max:?}, {local_reason:?}");
-        let distribute = |block: &BlockExecutionInput<'_>| {
-            assert_eq!(block.transactions.len(), shared_count, "{row}");
-            let record = BlockExecutionRecord { local_reason, ..BlockExecutionRecord::default() };
-            DistributedExecution { record, ..DistributedExecution::default() }
-        };
-        let built =
-            world.builder.execute_candidates(&input, distribute, time_max, &world.expected_state);
-        assert_eq!(built.unwrap().included_indices, Vec::from_iter(0..included_count), "{row}");
+        let header = next_block_header(input.spec, input.parent, attributes);
+        let run = world.builder.estimated_run(&input, &header, time_max);
+        assert_eq!(run.block.transactions.len(), shared_count, "{row}");
+        let committed = run.transactions_to_commit(local_reason.is_none());
+        assert_eq!(committed.len(), included_count, "{row}");
+
+        if let Some(reason) = local_reason {
+            let state = &world.expected_state;
+            let built = world
+                .builder
+                .execute_candidates(&input, time_max, state, |_| Sharing::Local(reason));
+            assert_eq!(built.unwrap().included_indices, Vec::from_iter(0..included_count), "{row}");
+        }
     }
 }
 

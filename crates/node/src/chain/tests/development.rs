@@ -255,7 +255,7 @@ fn revert_beyond_the_leaders_history_is_rejected_regardless_of_follower_pruning(
         StoreOptions { state_history_blocks: 2, retained_blocks: 2, ..StoreOptions::default() };
     let store = Store::open_with_options(&path, options).unwrap();
     cluster.follower =
-        crate::chain::open_chain(store.clone(), Default::default(), usize::MAX).unwrap().0;
+        crate::chain::open_chain(store.clone(), Default::default(), usize::MAX).unwrap();
     cluster.enable_development_mode();
     while store.head_number() < 290 {
         let entry = cluster.world.build().encoded_entry;

@@ -33,8 +33,8 @@ fn nodes_with_serial_and_multithreaded_tx_pools_agree_on_large_transfer_blocks()
         .map(|name| ChainTestHarness::new(&dir.path().join(name), &[("shanghai", 0)], 5));
     drop(other);
     let store = Store::open(&dir.path().join("follower")).unwrap();
-    let options = BlockBuilderOptions { threads: Some(4), ..BlockBuilderOptions::default() };
-    let (follower, _) = crate::chain::open_chain(store, options, usize::MAX).unwrap();
+    let options = ChainOptions { threads: Some(4), ..ChainOptions::default() };
+    let follower = crate::chain::open_chain(store, options, usize::MAX).unwrap();
     assert!(follower.pool_threads.is_some() && world.chain.pool_threads.is_none());
     let apply = |world: &mut ChainTestHarness, entry: &[u8]| {
         let position = world.next_position();

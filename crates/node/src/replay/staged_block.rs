@@ -1,4 +1,4 @@
-//! A block of another chain that a client has uploaded for a replay, and its measurements.
+//! A block of another chain that a client has uploaded for a replay.
 
 use alloy_consensus::Header;
 use alloy_eips::eip4895::Withdrawal;
@@ -8,7 +8,6 @@ use blockraft_primitives::{
     ChainSpec, ClusterGenesis, MemoryState, ReplicatedSettings, StoredClusterSettings, Transaction,
     decode_stored_transactions,
 };
-use blockraft_scheduler::BlockExecutionFeedback;
 use std::{error::Error, sync::Arc};
 
 /// A decoded [`BlockReplayInput`]: another chain's block, with the rules and the state that it
@@ -16,20 +15,11 @@ use std::{error::Error, sync::Arc};
 #[derive(Debug)]
 pub(crate) struct StagedReplayBlock {
     pub(super) upload_hash: B256,
-    pub(super) spec: Arc<ChainSpec>,
-    pub(super) state: MemoryState,
+    pub(crate) spec: Arc<ChainSpec>,
+    pub(crate) state: MemoryState,
     pub(super) header: Arc<Header>,
     pub(super) transactions: Vec<Transaction>,
     pub(super) withdrawals: Vec<Withdrawal>,
-}
-
-/// The measurements of the last replayed block. The planner gets them only when another block
-/// follows, so that repetitions are not planned with knowledge of their own results.
-#[derive(Debug)]
-pub(super) struct DeferredReplayMeasurements {
-    pub(super) upload_hash: B256,
-    pub(super) transactions: Vec<Transaction>,
-    pub(super) feedback: BlockExecutionFeedback,
 }
 
 impl StagedReplayBlock {

@@ -1,16 +1,16 @@
 //! Execution of blocks that come with a block access list. The list yields the state diff in
 //! advance, so the state root is computed concurrently with execution.
 
-use super::BlockBuilder;
+use super::payload_executor::PayloadExecutor;
 use crate::{clock::Stopwatch, error::NodeError};
 use alloy_eips::eip7928::BlockAccessList;
 use blockraft_execution::{BalExecutableBlock, BlockExecutionInput, ExecutedBlock, ExecutionError};
 use blockraft_primitives::{StateDiff, StateReader};
 use std::{sync::Arc, thread};
 
-impl BlockBuilder {
+impl PayloadExecutor {
     /// Executes a block using its access list, while running `on_diff` on its state diff. Returns
-    /// `None` if the list does not match or the block is invalid; [`BlockBuilder::execute_payload`]
+    /// `None` if the list does not match or the block is invalid; [`PayloadExecutor::execute_payload`]
     /// determines which.
     pub(crate) fn execute_with_bal<T>(
         &self,
@@ -19,14 +19,14 @@ impl BlockBuilder {
         state: &impl StateReader,
         on_diff: impl FnOnce(&Arc<StateDiff>) -> Result<T, NodeError>,
     ) -> Result<Option<(ExecutedBlock, T)>, NodeError> {
-        let code_cache = Some(self.code_cache.clone());
-        let read = self.workers.for_block(input.transactions.len()).install(|| {
+        let code_cache = Some(self.executor.code_cache.clone());
+        let read = self.chain.workers.for_block(input.transactions.len()).install(|| {
             BalExecutableBlock::load_parent_values(input, access_list, state, code_cache)
         });
         let Some(bal_block) = read.map_err(ExecutionError::from)? else { return Ok(None) };
         let execute = || {
             let running = Stopwatch::start();
-            let executed = self.workers.install(|| bal_block.execute());
+            let executed = self.chain.workers.install(|| bal_block.execute());
             running.record_stage("execute");
             executed
         };
