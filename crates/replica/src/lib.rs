@@ -103,7 +103,7 @@ pub use leader::{
     TxBatchProposalId, TxSubmissionId,
 };
 pub use load_watchdog::{LoadWatchdog, is_load_entry};
-pub use log_entry_application::PendingLogEntrySteps;
+pub use log_entry_application::{PendingLogEntrySteps, PlainLogEntryStep};
 pub use log_entry_result::{AppliedEntryResult, ChainEvent, InvalidBlockReason, LogEntryRejection};
 pub use next_block_attributes::forecast_block_attributes;
 pub use next_block_options::{

@@ -1,8 +1,8 @@
 //! Turns a committed log entry into the steps that apply it.
 
 use crate::{
-    ChainView, LogEntryApplyStep, LogEntryRejection, NonBlockUpdateStep, ReplicaError,
-    block_entry_validation,
+    AppendBlockStep, ChainView, LogEntryApplyStep, LogEntryRejection, NonBlockUpdateStep,
+    ReplicaError, block_entry_validation,
     development_commands::{self, DevCommandApplySteps},
     entry_apply_steps::TxPoolUpdate,
     forkchoice_entries, instant_block_log_entry, settings_log_entry,
@@ -26,6 +26,15 @@ pub struct PendingLogEntrySteps {
     /// the head, because its changes depend on that state.
     saved_blocks: SavedBlockQueue,
     finality_hashes: Option<FinalityHashes>,
+}
+
+/// The only step of an entry that leaves the head, or appends one block to it.
+#[derive(Debug)]
+pub enum PlainLogEntryStep {
+    /// Change the pool, the settings or the development state, or reject the entry.
+    Update(Box<NonBlockUpdateStep>),
+    /// Append a block.
+    AppendBlock(Box<AppendBlockStep>),
 }
 
 impl PendingLogEntrySteps {
@@ -168,6 +177,20 @@ impl PendingLogEntrySteps {
                 NonBlockUpdateStep::accepted(position).into(),
             ],
         )
+    }
+
+    /// Takes the entry's step if it has only a plain one, as all entries of an ordinary chain do.
+    pub fn take_plain_step(&mut self) -> Option<PlainLogEntryStep> {
+        match self.steps.pop_front()? {
+            LogEntryApplyStep::Update(update) => Some(PlainLogEntryStep::Update(update)),
+            LogEntryApplyStep::AppendBlock(append) if append.is_last_step => {
+                Some(PlainLogEntryStep::AppendBlock(append))
+            }
+            step => {
+                self.steps.push_front(step);
+                None
+            }
+        }
     }
 
     /// Returns whether the entry replaces blocks or appends several. Clients must not read the
