@@ -14,4 +14,5 @@ pub(crate) mod readiness_faults;
 pub(crate) mod retained_state_range;
 pub(crate) mod supported_features;
 mod sync_state;
+pub(crate) mod write_impediments;
 pub(crate) mod write_stop;

@@ -7,6 +7,7 @@
 
 mod client;
 pub(crate) mod entry_size;
+mod leader_clock;
 mod leader_requests;
 pub(crate) mod request_deadline;
 pub(crate) mod state_download;

@@ -10,17 +10,18 @@
 //! entry names, and the entry takes effect only on those.
 
 mod block_source;
+mod chain_kind;
 mod change;
 mod hardfork_upgrade;
 
 pub use block_source::{BlockSourceChange, LastFollowedBlock, ReplicatedBlockSource};
+pub use chain_kind::{ChainKindFlags, LoggedChainKind, MemberChainKind, MemberMode};
 pub use change::SettingsChange;
 pub use hardfork_upgrade::HardforkUpgrade;
 
 use crate::{
     AllowlistChange, AllowlistError, Allowlists, ChainSpec, ClusterGenesis, ClusterOptions,
-    ClusterVersion, GenesisError, LeadershipTable, LoggedChainKind, ReplicatedPoaRules, hardfork,
-    limits,
+    ClusterVersion, GenesisError, LeadershipTable, ReplicatedPoaRules, hardfork, limits,
 };
 use alloy_consensus::Header;
 use serde::{Deserialize, Serialize};

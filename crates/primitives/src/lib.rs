@@ -14,7 +14,6 @@ mod account;
 mod allowlist;
 mod block;
 mod block_timing;
-mod chain_kind;
 mod chain_rules;
 mod chain_spec;
 mod cluster_options;
@@ -55,14 +54,13 @@ pub use block::{
     receipts_root, transactions_root, without_blob_sidecar,
 };
 pub use block_timing::BlockTiming;
-pub use chain_kind::{ChainKindFlags, LoggedChainKind, MemberChainKind, MemberMode};
 pub use chain_rules::{ChainRules, TxSelectionOrder};
 pub use chain_spec::{BlobLimits, ChainSpec};
 pub use cluster_options::{AnvilOptions, ClusterOptions, RpcDialect};
 pub use cluster_settings::{
-    BlockSourceChange, HardforkUpgrade, LastFollowedBlock, ReplicatedBlockSource,
-    ReplicatedSettings, SettingsChange, SettingsEntryContent, SettingsError, SettingsLogEntry,
-    StoredClusterSettings,
+    BlockSourceChange, ChainKindFlags, HardforkUpgrade, LastFollowedBlock, LoggedChainKind,
+    MemberChainKind, MemberMode, ReplicatedBlockSource, ReplicatedSettings, SettingsChange,
+    SettingsEntryContent, SettingsError, SettingsLogEntry, StoredClusterSettings,
 };
 pub use cluster_version::ClusterVersion;
 pub use compact_codec::{LOG_ENTRY_VERSION_MAX, LOG_ENTRY_VERSION_MIN, LogEntryDecodeError};

@@ -15,7 +15,7 @@ use super::{
     readiness_faults::{ActiveReadinessFaults, ReadinessFault},
     retained_state_range::StateHistoryRange,
     supported_features::ReleaseCapabilities,
-    write_stop::WriteImpediments,
+    write_impediments::WriteImpediments,
 };
 use crate::{
     chain::{ReplicatedChain, persister::PersistenceService},

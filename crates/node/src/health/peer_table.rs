@@ -6,7 +6,7 @@
 
 use super::{
     supported_features::ReleaseCapabilities, sync_state::SyncWithLeaderTracker,
-    write_stop::WriteImpediments,
+    write_impediments::WriteImpediments,
 };
 use crate::compat::unsupported_release;
 use blockraft_api::ChainFollowStatus;

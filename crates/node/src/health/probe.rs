@@ -5,7 +5,7 @@
 
 use super::{
     retained_state_range::StateHistoryRange, supported_features::ReleaseCapabilities,
-    write_stop::WriteImpediments,
+    write_impediments::WriteImpediments,
 };
 use crate::peers::{MalformedMessageError, PeerMessageKind, TypedPeerRequest, wire_messages};
 use alloy_primitives::B256;

@@ -3,12 +3,13 @@
 //! Every member reports its [`WriteImpediments`] in its responses to probes, and derives the
 //! cluster's [`WriteStop`] from those of the voters.
 
-use super::{peer_table::PeerTable, sync_state::LEADER_RESPONSE_TTL};
+use super::{
+    peer_table::PeerTable, sync_state::LEADER_RESPONSE_TTL, write_impediments::WriteImpediments,
+};
 use crate::peers::PeerClient;
 use blockraft_api::{ClusterStatus, WriteStop, WriteStopCause};
 use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_raft::RaftStatus;
-use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::{
     sync::watch,
@@ -17,28 +18,6 @@ use tokio::{
 
 /// How long a member tries to catch up before it reports a stop that may have ended.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The parts of a write that one member cannot perform. Releases before 0.6.0 report none.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(crate) struct WriteImpediments {
-    /// Why the member cannot lead.
-    pub(crate) leading: Option<WriteStopCause>,
-    /// Why the member cannot store log entries durably.
-    pub(crate) logging: Option<WriteStopCause>,
-    /// Whether the member keeps failing to build a block that no other member has built either.
-    pub(crate) fails_to_build: bool,
-    /// The log index of the last test method before the failed build. Release 0.6.0 omits it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) failed_after_command: Option<u64>,
-}
-
-impl WriteImpediments {
-    /// Returns whether the member has no impediment.
-    pub(super) fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
-}
 
 impl PeerTable {
     /// Returns why a write that is sent to this member cannot succeed. `status` must already have

@@ -1,6 +1,6 @@
 //! The client for requests to one member.
 
-use super::{MalformedMessageError, TypedPeerRequest, request_deadline::LeaderClockCache};
+use super::{MalformedMessageError, TypedPeerRequest, leader_clock::LeaderClockCache};
 use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_raft::{PeerTransport, PeerTransportError, RaftNode};
 use tokio::sync::watch;

@@ -1,0 +1,26 @@
+//! What a member reports about its own ability to write.
+
+use blockraft_api::WriteStopCause;
+use serde::{Deserialize, Serialize};
+
+/// The parts of a write that one member cannot perform. Releases before 0.6.0 report none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct WriteImpediments {
+    /// Why the member cannot lead.
+    pub(crate) leading: Option<WriteStopCause>,
+    /// Why the member cannot store log entries durably.
+    pub(crate) logging: Option<WriteStopCause>,
+    /// Whether the member keeps failing to build a block that no other member has built either.
+    pub(crate) fails_to_build: bool,
+    /// The log index of the last test method before the failed build. Release 0.6.0 omits it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) failed_after_command: Option<u64>,
+}
+
+impl WriteImpediments {
+    /// Returns whether the member has no impediment.
+    pub(super) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
