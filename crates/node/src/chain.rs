@@ -29,14 +29,14 @@ use block_threads::BlockThreadPool;
 use blockraft_api::{BadBlockCache, HeadHistory, TxTimeline, VisibleLogPosition};
 use blockraft_membership::AppliedHeadHistory;
 use blockraft_primitives::{
-    AccountProof, BlockTiming, FinalityHashes, NodeId, StateDiff, StateReadError, Transaction,
+    AccountProof, BlockTiming, FinalityHashes, NodeId, StateDiff, Transaction,
 };
 use blockraft_replica::{
     BaseFeeHistory, LocalBlockOptions, NextBlockOptions, SubmittedPayloadStore, TestOverrides,
 };
 use blockraft_scheduler::AccountPartitionId;
 use blockraft_storage::{StorageError, Store, state_transfer::StagedGeneration};
-use blockraft_txpool::{PrecheckedTxBatch, TransactionPool};
+use blockraft_txpool::TransactionPool;
 use blockraft_upstream::ForkBackend;
 use execution_audit::ExecutionAudit;
 use parking_lot::{Mutex, RwLock};
@@ -183,34 +183,10 @@ impl ReplicatedChain {
         }))
     }
 
-    /// Prefetches the senders of transactions, if the page cache is cold.
-    pub(crate) fn prefetch_senders(&self, transactions: &[Transaction]) {
-        state_prefetch::prefetch_senders(&self.store, transactions);
-    }
-
-    /// Checks a transaction batch against the pool and state before it is proposed.
-    pub(crate) fn precheck_batch(
-        &self,
-        transactions: Vec<Transaction>,
-    ) -> Result<PrecheckedTxBatch, StateReadError> {
-        self.prefetch_senders(&transactions);
-        blockraft_replica::precheck_transactions(self, transactions)
-    }
-
-    /// Returns for each transaction whether it is in the pool or in a block.
-    pub(crate) fn are_pooled_or_included(&self, transactions: &[Transaction]) -> Vec<bool> {
-        blockraft_replica::are_transactions_known(self, transactions)
-    }
-
     /// Starts the history of the base fee at the head, whose ancestors it has not recorded.
     fn restart_base_fee_history(&self) {
         let history = BaseFeeHistory::starting_at_head(self);
         *self.base_fee_history.lock() = history;
-    }
-
-    /// Loads the transaction pool as it was stored at the last applied log entry.
-    fn load_stored_pool(&self) -> Result<TransactionPool, NodeError> {
-        Ok(blockraft_replica::restore_pool_from_records(self, self.store.pool_records()?)?)
     }
 
     /// Proves an account and some of its slots at a block (EIP-1186).
@@ -300,6 +276,7 @@ mod fork_blocks;
 mod head_journal;
 mod lazy_thread_pool;
 mod multi_step_entries;
+mod pool;
 mod remote_execution;
 mod settings_logging;
 mod state_divergence;

@@ -1,19 +1,16 @@
 //! A member's configuration, grouped by the part that reads it.
 
-use crate::{MemberAddresses, chain::read_only_mode::has_imported_head};
+use crate::{
+    chain::execution_audit::ExecutionAuditMode, chain::read_only_mode::has_imported_head,
+    follow::FollowChainOptions, membership::raft_options::RaftOptions,
+};
 use alloy_primitives::Address;
-use blockraft_primitives::{ChainKindFlags, ForkBaseValue, MemberChainKind, limits};
-use blockraft_raft::TransportSecurity;
+use blockraft_primitives::{ChainKindFlags, ForkBaseValue, MemberChainKind};
 use blockraft_scheduler::{ExecutionDistributionPolicy, SenderRecoveryPolicy};
 use blockraft_storage::Store;
 use blockraft_txpool::LocalTxSubmissionRules;
-use blockraft_upstream::{EndpointUrl, UpstreamClient, UpstreamError, UpstreamOptions};
-use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
-
-/// Default interval between Raft heartbeats, in milliseconds.
-pub const DEFAULT_RAFT_HEARTBEAT_MS: u64 = 50;
-/// Default minimum Raft election timeout, in milliseconds; the maximum is twice that.
-pub const DEFAULT_RAFT_ELECTION_TIMEOUT_MS: u64 = 300;
+use blockraft_upstream::UpstreamClient;
+use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
 /// The configuration of a member's services.
 #[derive(Clone, Debug)]
@@ -64,61 +61,6 @@ pub struct RpcServerInfo {
     pub has_engine_api: bool,
 }
 
-/// Options for following another chain.
-#[derive(Clone, Debug)]
-pub struct FollowChainOptions {
-    /// One client for each URL that blocks are taken from.
-    pub upstreams: Vec<Arc<UpstreamClient>>,
-    /// The endpoint to which transactions are forwarded, instead of the upstreams.
-    pub tx_forward_endpoint: Option<Arc<UpstreamClient>>,
-    /// The maximum lag behind the upstream's head at which this member is still ready.
-    pub lag_max: Duration,
-    /// The `config.transitions` entries that the given genesis file adds to those in the data
-    /// directory.
-    pub poa_transitions: Vec<blockraft_primitives::PoaGenesisTransition>,
-}
-
-impl Default for FollowChainOptions {
-    fn default() -> Self {
-        Self {
-            upstreams: Vec::new(),
-            tx_forward_endpoint: None,
-            poa_transitions: Vec::new(),
-            lag_max: Duration::from_secs(30),
-        }
-    }
-}
-
-impl FollowChainOptions {
-    /// Creates the upstream clients. The headers go only to `urls`. Errors on a malformed header.
-    pub fn connect(
-        urls: Vec<EndpointUrl>,
-        headers: &[String],
-        forwarder: Option<EndpointUrl>,
-    ) -> Result<Self, UpstreamError> {
-        let connect = |url, headers: &[String]| {
-            let options = UpstreamOptions {
-                headers: headers.to_vec(),
-                timeout: Duration::from_secs(10),
-                // The follower decides when to retry, and at which URL.
-                retry_count_max: 0,
-                initial_backoff: Duration::from_millis(20),
-                compute_units_per_second: None,
-                ..UpstreamOptions::default()
-            };
-            UpstreamClient::new(vec![url], options).map(Arc::new)
-        };
-        Ok(Self {
-            upstreams: urls
-                .into_iter()
-                .map(|url| connect(url, headers))
-                .collect::<Result<_, _>>()?,
-            tx_forward_endpoint: forwarder.map(|url| connect(url, &[])).transpose()?,
-            ..Self::default()
-        })
-    }
-}
-
 /// Options of a fork of another chain that keeps the values read from its upstream in the Raft log.
 #[derive(Clone, Debug, Default)]
 pub struct PersistentForkOptions {
@@ -131,64 +73,6 @@ pub struct PersistentForkOptions {
     pub preload_keys: Vec<blockraft_upstream::UpstreamStateKey>,
     /// Opens the upstream at another block when the fork is reset.
     pub fork_opener: Option<Arc<dyn blockraft_api::ForkOpener>>,
-}
-
-/// Options for the connections to other members, and for Raft.
-#[derive(Clone, Debug)]
-pub struct RaftOptions {
-    /// The address at which this node listens for other members.
-    pub listen_addr: SocketAddr,
-    /// How connections to other members are secured.
-    pub security: TransportSecurity,
-    /// The members that the cluster starts with, by their numbers.
-    pub members: Vec<(u64, MemberAddresses)>,
-    /// Further nodes, which must all report that they have no log before a cluster is bootstrapped.
-    pub peers: Vec<(u64, MemberAddresses)>,
-    /// Whether to bootstrap a cluster of `members` if none of them has a log.
-    pub bootstrap: bool,
-    /// Whether no earlier cluster can know this node. A single member then bootstraps its cluster
-    /// without listening for one.
-    pub is_standalone: bool,
-    /// Whether Raft's core flushes short appends itself; see
-    /// [`blockraft_raft::RaftConfig::flushes_log_inline`].
-    pub flushes_log_inline: bool,
-    /// Milliseconds between heartbeats.
-    pub heartbeat_ms: u64,
-    /// Minimum election timeout, in milliseconds.
-    pub election_timeout_ms: u64,
-    /// Number of applied log entries between compactions of the Raft log.
-    pub snapshot_entry_interval: u64,
-    /// Number of log entries that a compaction retains for slightly lagging members.
-    pub retained_log_entries: u64,
-}
-
-impl RaftOptions {
-    /// Returns whether the node with this number would bootstrap a cluster on an empty data
-    /// directory without querying any other node.
-    pub(crate) fn bootstraps_without_peers(&self, number: u64) -> bool {
-        let mut known = self.members.iter().chain(&self.peers);
-        self.bootstrap
-            && !self.is_standalone
-            && !self.members.is_empty()
-            && known.all(|(other, _)| *other == number)
-    }
-
-    /// Returns the default options for a member that listens at `listen`.
-    pub fn new(listen_addr: SocketAddr, members: Vec<(u64, MemberAddresses)>) -> Self {
-        Self {
-            listen_addr,
-            security: TransportSecurity::default(),
-            members,
-            peers: Vec::new(),
-            bootstrap: true,
-            is_standalone: false,
-            flushes_log_inline: false,
-            heartbeat_ms: DEFAULT_RAFT_HEARTBEAT_MS,
-            election_timeout_ms: DEFAULT_RAFT_ELECTION_TIMEOUT_MS,
-            snapshot_entry_interval: limits::SNAPSHOT_ENTRY_INTERVAL,
-            retained_log_entries: limits::RAFT_LOG_RETAINED_ENTRY_COUNT,
-        }
-    }
 }
 
 /// Storage options: history retention and memory limits.
@@ -233,18 +117,6 @@ pub struct BlockProductionOptions {
     pub submission_rules: LocalTxSubmissionRules,
     /// Which blocks this node executes again, to compare them with serial execution.
     pub audit: ExecutionAuditMode,
-}
-
-/// Which blocks a member executes again with the reference executor.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ExecutionAuditMode {
-    /// None.
-    Off,
-    /// As many as a small share of the member's CPU time allows.
-    #[default]
-    Sample,
-    /// Every block with transactions.
-    All,
 }
 
 impl Default for BlockProductionOptions {

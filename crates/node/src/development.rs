@@ -9,9 +9,9 @@ mod unwind_limit;
 pub(crate) use abandoned_load::LocalLoadActivity;
 
 use crate::{
+    blocks::write_stop_refresh::refresh_build_failure_stop,
     chain::ReplicatedChain,
     clock::BlockTimestampClock,
-    health::write_stop::refresh_build_failure_stop,
     peers::{
         LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient, PeerMessageKind,
         TypedPeerRequest, entry_size::can_replicate, wire_messages,

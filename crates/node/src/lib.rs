@@ -77,15 +77,19 @@ pub use blockraft_scheduler::{
     TxPlacementMode,
 };
 pub use blockraft_txpool::LocalTxSubmissionRules;
+pub use chain::execution_audit::ExecutionAuditMode;
 pub use chain::read_only_mode::is_read_only_chain;
 pub use clock::unix_now_seconds;
 pub use config::{
-    BlockProductionOptions, DEFAULT_RAFT_ELECTION_TIMEOUT_MS, DEFAULT_RAFT_HEARTBEAT_MS,
-    DevelopmentNodeOptions, ExecutionAuditMode, FollowChainOptions, NodeServicesConfig,
-    PersistentForkOptions, RaftOptions, RpcServerInfo, StorageOptions,
+    BlockProductionOptions, DevelopmentNodeOptions, NodeServicesConfig, PersistentForkOptions,
+    RpcServerInfo, StorageOptions,
 };
 pub use error::{DevelopmentCommandError, NodeError};
+pub use follow::FollowChainOptions;
 pub use follow::settings_lost_by_chain_take_over;
 pub use membership::bootstrap::is_new_or_single_member;
+pub use membership::raft_options::{
+    DEFAULT_RAFT_ELECTION_TIMEOUT_MS, DEFAULT_RAFT_HEARTBEAT_MS, RaftOptions,
+};
 pub use services::{ForwardedCallHandler, NodeServices};
 pub use sharing::execution_distributor::gas_used_per_transaction;

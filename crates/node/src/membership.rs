@@ -6,6 +6,7 @@ pub(crate) mod changes;
 pub(crate) mod discovery_handshake;
 pub(crate) mod leader_discovery;
 pub(crate) mod peer_version_check;
+pub(crate) mod raft_options;
 pub(crate) mod reconcile;
 pub(crate) mod relocation;
 pub(crate) mod split_brain;

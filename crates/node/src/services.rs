@@ -4,6 +4,7 @@ mod background_tasks;
 mod peer_handler;
 mod raft;
 mod rpc_backend;
+mod startup_block_source;
 mod storage;
 
 use crate::{

@@ -2,10 +2,10 @@
 //! and timers to it, and performs its actions.
 
 use crate::{
+    blocks::producer_fitness::ProducerFitness,
     chain::{BlockBuilder, ReplicatedChain},
     clock::BlockTimestampClock,
     error::NodeError,
-    health::leader_fitness::LeaderFitness,
     observe::block_timeline::BlockBuildTimes,
     peers::{
         TxAdmissionConditions, entry_size::can_replicate,
@@ -147,7 +147,7 @@ pub(crate) struct BlockProducerTask {
     chain: Arc<ReplicatedChain>,
     builder: Arc<BlockBuilder>,
     raft: RaftNode,
-    fitness: Arc<LeaderFitness>,
+    fitness: Arc<dyn ProducerFitness>,
     clock: BlockTimestampClock,
     spawner: TaskSpawner,
     messages: mpsc::Sender<BlockProducerMessage>,
@@ -169,7 +169,7 @@ impl BlockProducerTask {
         raft: RaftNode,
         node_id: NodeId,
         BlockProducerOptions { kind, distribution }: BlockProducerOptions,
-        fitness: Arc<LeaderFitness>,
+        fitness: Arc<dyn ProducerFitness>,
         spawner: TaskSpawner,
         queue: &BlockProducerMessageQueue,
     ) -> Self {
@@ -201,7 +201,7 @@ impl BlockProducerTask {
         mut progress: watch::Receiver<u64>,
     ) {
         let mut status = self.raft.status();
-        let mut fitness = self.fitness.subscribe();
+        let mut fitness = self.fitness.changes();
         let stop = self.spawner.shutdown.clone();
         let mut ticks = tokio::time::interval(PRODUCER_TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -216,7 +216,7 @@ impl BlockProducerTask {
                     Ok(()) => self.on_raft_status(&status.borrow_and_update()),
                     Err(_) => return,
                 },
-                is_fit = fitness.next() => BlockProducerInput::FitnessChecked { is_fit },
+                Some(is_fit) = fitness.next() => BlockProducerInput::FitnessChecked { is_fit },
                 changed = progress.changed() => match changed {
                     Ok(()) => BlockProducerInput::EntriesApplied,
                     Err(_) => return,
@@ -407,7 +407,7 @@ impl BlockProducerTask {
             let _guard = guard;
             // Fails only when the producer has stopped.
             let _ = messages
-                .send(BlockProducerMessage::Input(await_term_barrier(&raft, &fitness, term).await))
+                .send(BlockProducerMessage::Input(await_term_barrier(&raft, &*fitness, term).await))
                 .await;
         });
     }
@@ -425,7 +425,7 @@ impl BlockProducerTask {
                 Ok(_) => fitness.record_build_success(),
                 Err(_) if request.is_failure_expected(&*builder.chain) => {}
                 Err(error) => {
-                    if fitness.record_build_failure(request.last_dev_command_index) {
+                    if fitness.record_build_failure(&request) {
                         tracing::error!(
                             %error, parent = %request.parent_hash,
                             "failed to build a block; retrying"
@@ -476,12 +476,12 @@ fn build_replicable_block(
 /// term has ended.
 async fn await_term_barrier(
     raft: &RaftNode,
-    fitness: &LeaderFitness,
+    fitness: &dyn ProducerFitness,
     term: u64,
 ) -> BlockProducerInput<TxBatchSubmitter> {
     loop {
         match raft.read_barrier().await {
-            Ok(_) => match fitness.check_now().await {
+            Ok(_) => match fitness.check_after_election().await {
                 Some(is_fit) => return BlockProducerInput::CaughtUp { term, is_fit },
                 None => tokio::time::sleep(BARRIER_RETRY_DELAY).await,
             },

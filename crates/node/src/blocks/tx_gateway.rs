@@ -17,11 +17,9 @@ mod batches;
 
 use crate::{
     blocks::producer::BlockProducerHandle,
+    blocks::write_stop_refresh::refresh_build_failure_stop,
     chain::ReplicatedChain,
-    health::{
-        readiness_faults::{ActiveReadinessFaults, ReadinessFault},
-        write_stop::refresh_build_failure_stop,
-    },
+    health::readiness_faults::{ActiveReadinessFaults, ReadinessFault},
     observe::transaction_log::log_step,
     peers::{PeerClient, TxAdmissionResultsFuture},
     sharing::sender_recovery::{CpuCorePermit, SenderRecoveryService, TransactionDecodeResults},

@@ -58,14 +58,6 @@ impl ReplicatedChain {
             }
         }
     }
-
-    pub(super) fn record_pool_metrics(&self) {
-        let pool = self.pool.read();
-        let (pending, queued) = pool.executable_and_queued_counts();
-        metrics::gauge!("blockraft_txpool_usage_ratio").set(pool.usage_ratio());
-        metrics::gauge!("blockraft_txpool_pending_transactions").set(pending as f64);
-        metrics::gauge!("blockraft_txpool_queued_transactions").set(queued as f64);
-    }
 }
 
 pub(super) fn record_block_metrics(block: &SealedBlock) {

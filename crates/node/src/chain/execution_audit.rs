@@ -7,7 +7,7 @@
 use super::{
     ReplicatedChain, audit_budget::AuditCpuBudget, external_block_rules::spec_for_external_block,
 };
-use crate::{clock, config::ExecutionAuditMode};
+use crate::clock;
 use alloy_eips::Encodable2718;
 use alloy_primitives::B256;
 use blockraft_api::AuditedBlockDifference;
@@ -29,6 +29,18 @@ use std::{
     time::Duration,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+
+/// Which blocks a member executes again with the reference executor.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ExecutionAuditMode {
+    /// None.
+    Off,
+    /// As many as a small share of the member's CPU time allows.
+    #[default]
+    Sample,
+    /// Every block with transactions.
+    All,
+}
 
 /// The state of this member's execution audit. It selects no block until it is started.
 #[derive(Debug, Default)]

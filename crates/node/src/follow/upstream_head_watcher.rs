@@ -1,7 +1,7 @@
 //! The URLs of the upstream, and the task that watches the head of each.
 
-use super::local_chain_view::has_instant_finality;
-use crate::{FollowChainOptions, chain::ReplicatedChain, clock::Stopwatch, error::NodeError};
+use super::{local_chain_view::has_instant_finality, options::FollowChainOptions};
+use crate::{chain::ReplicatedChain, clock::Stopwatch, error::NodeError};
 use alloy_consensus::Header;
 use alloy_eips::{BlockNumHash, BlockNumberOrTag};
 use alloy_primitives::{B256, Bytes, U64, U256};

@@ -18,6 +18,7 @@ use super::{
     write_impediments::WriteImpediments,
 };
 use crate::{
+    blocks::producer_fitness::ProducerFitness,
     chain::{ReplicatedChain, persister::PersistenceService},
     clock::{BlockTimestampClock, WallClockSample},
     peers::wire_messages,
@@ -30,9 +31,12 @@ use blockraft_primitives::{
     node_number_from_raft_id,
 };
 use blockraft_raft::{RaftStatus, StalledRaftWorker};
-use blockraft_replica::BlockProposer;
+use blockraft_replica::{BlockBuildRequest, BlockProposer};
 use bytes::Bytes;
-use futures::stream::{FuturesUnordered, StreamExt};
+use futures::{
+    future::BoxFuture,
+    stream::{self, BoxStream, FuturesUnordered, StreamExt},
+};
 use parking_lot::Mutex;
 use std::{fmt, sync::Arc};
 use tokio::{sync::watch, time::Instant};
@@ -124,40 +128,9 @@ impl LeaderFitness {
         }
     }
 
-    /// Returns the clock for block timestamps.
-    pub(crate) fn block_clock(&self) -> BlockTimestampClock {
-        self.clock.clone()
-    }
-
-    /// Returns a subscription that is notified when fitness changes, and every second while this
-    /// member is unfit.
-    pub(crate) fn subscribe(&self) -> LeaderFitnessSubscription {
-        LeaderFitnessSubscription(self.unfit_reason.subscribe())
-    }
-
     /// Returns whether the last check found this member fit to lead.
     pub(crate) fn is_fit(&self) -> bool {
         self.unfit_reason.borrow().is_none()
-    }
-
-    /// Returns the voter with the longest replicated log among those fit to lead, the best target
-    /// of a leadership transfer.
-    pub(crate) fn best_successor(&self) -> Option<NodeId> {
-        let raft = self.monitor.raft.borrow().clone();
-        self.monitor.lock_table().best_successor(&raft)
-    }
-
-    /// Records a failed block build after the test method at `command_index`, and returns whether
-    /// it is the first of a streak.
-    pub(crate) fn record_build_failure(&self, command_index: u64) -> bool {
-        metrics::counter!("blockraft_block_build_failures_total").increment(1);
-        let head = self.chain.store.head().hash();
-        self.build_failures.lock().record(head, command_index, Instant::now())
-    }
-
-    /// Records a successful block build.
-    pub(crate) fn record_build_success(&self) {
-        *self.build_failures.lock() = BuildFailures::default();
     }
 
     /// Updates this member's fitness to lead after every round of probes, and whenever its faults
@@ -434,19 +407,38 @@ impl LeaderFitness {
     }
 }
 
-/// A subscription to changes of this member's fitness to lead, created by
-/// [`LeaderFitness::subscribe`].
-#[derive(Debug)]
-pub(crate) struct LeaderFitnessSubscription(watch::Receiver<Option<UnfitToLeadReason>>);
+impl ProducerFitness for LeaderFitness {
+    fn block_clock(&self) -> BlockTimestampClock {
+        self.clock.clone()
+    }
 
-impl LeaderFitnessSubscription {
-    /// Waits for a change and returns whether the member is then fit to lead.
-    pub(crate) async fn next(&mut self) -> bool {
-        if self.0.changed().await.is_err() {
-            // The node is shutting down.
-            return std::future::pending().await;
-        }
-        self.0.borrow_and_update().is_none()
+    fn changes(&self) -> BoxStream<'static, bool> {
+        let changes = stream::unfold(self.unfit_reason.subscribe(), async |mut reason| {
+            reason.changed().await.ok()?;
+            let is_fit = reason.borrow_and_update().is_none();
+            Some((is_fit, reason))
+        });
+        // The sender is dropped only while the node is shutting down.
+        changes.chain(stream::pending()).boxed()
+    }
+
+    fn check_after_election(&self) -> BoxFuture<'_, Option<bool>> {
+        Box::pin(self.check_now())
+    }
+
+    fn best_successor(&self) -> Option<NodeId> {
+        let raft = self.monitor.raft.borrow().clone();
+        self.monitor.lock_table().best_successor(&raft)
+    }
+
+    fn record_build_success(&self) {
+        *self.build_failures.lock() = BuildFailures::default();
+    }
+
+    fn record_build_failure(&self, request: &BlockBuildRequest) -> bool {
+        metrics::counter!("blockraft_block_build_failures_total").increment(1);
+        let head = self.chain.store.head().hash();
+        self.build_failures.lock().record(head, request.last_dev_command_index, Instant::now())
     }
 }
 

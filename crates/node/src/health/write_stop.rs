@@ -6,18 +6,10 @@
 use super::{
     peer_table::PeerTable, sync_state::LEADER_RESPONSE_TTL, write_impediments::WriteImpediments,
 };
-use crate::peers::PeerClient;
 use blockraft_api::{ClusterStatus, WriteStop, WriteStopCause};
 use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use blockraft_raft::RaftStatus;
-use std::time::Duration;
-use tokio::{
-    sync::watch,
-    time::{Instant, timeout_at},
-};
-
-/// How long a member tries to catch up before it reports a stop that may have ended.
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+use tokio::time::Instant;
 
 impl PeerTable {
     /// Returns why a write that is sent to this member cannot succeed. `status` must already have
@@ -68,26 +60,6 @@ impl PeerTable {
         }
         let row = self.rows.get(&id).filter(|_| !self.excluded.contains_key(&id))?;
         (now - row.probed_at? <= LEADER_RESPONSE_TTL).then_some(row.impediments)
-    }
-}
-
-/// Waits until a published stop for failed builds accounts for every test method that has returned
-/// on any member. The stop stands if this member cannot catch up.
-pub(crate) async fn refresh_build_failure_stop(
-    peers: &PeerClient,
-    cluster: &watch::Receiver<ClusterStatus>,
-) {
-    let cause = cluster.borrow().write_stop.as_ref().map(|stop| stop.cause);
-    if cause != Some(WriteStopCause::BlockBuildFailed) {
-        return;
-    }
-
-    let deadline = Instant::now() + REFRESH_TIMEOUT;
-    if peers.read_barrier(deadline).await.is_ok() {
-        let index = *peers.applied_index.borrow();
-        let mut cluster = cluster.clone();
-        let _ =
-            timeout_at(deadline, cluster.wait_for(|status| status.applied_index >= index)).await;
     }
 }
 

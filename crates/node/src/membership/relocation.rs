@@ -1,7 +1,8 @@
 //! Keeps a cluster that was moved or copied away from its former addresses, by the rules of
 //! [`PeerAddressHistory`].
 
-use crate::{NodeServicesConfig, blocking_task::run_blocking_task, error::NodeError};
+use super::raft_options::RaftOptions;
+use crate::{blocking_task::run_blocking_task, error::NodeError};
 use blockraft_membership::{PeerAddressHistory, PeerDialPolicy, StartupAddresses};
 use blockraft_primitives::{AppliedLogPosition, NodeId, node_number_from_raft_id};
 use blockraft_raft::{
@@ -12,6 +13,7 @@ use blockraft_storage::{MarkerFile, StorageError, Store};
 use std::{
     collections::BTreeSet,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket},
+    path::Path,
     path::PathBuf,
     time::Duration,
 };
@@ -33,12 +35,13 @@ impl RelocationTracker {
     /// Compares `--members` with the stored membership, and records the result. Blocks on the disk,
     /// and on DNS if the two share no address.
     pub(crate) fn load(
-        config: &NodeServicesConfig,
+        options: &RaftOptions,
+        datadir: &Path,
         id: NodeId,
         log: &dyn RaftLogDevice,
         applied: &AppliedLogPosition,
     ) -> Result<Self, StorageError> {
-        let listed = config.raft.members.iter();
+        let listed = options.members.iter();
         let mut addresses = StartupAddresses {
             number: node_number_from_raft_id(id),
             listed: listed.map(|(number, member)| (*number, member.raft_addr.clone())).collect(),
@@ -49,7 +52,7 @@ impl RelocationTracker {
         };
         addresses.stored = applied_cluster_members(applied)?.into_iter().map(numbered).collect();
         // A standalone node has another port in every run.
-        if config.raft.is_standalone && !addresses.has_other_members() {
+        if options.is_standalone && !addresses.has_other_members() {
             return Ok(Self::default());
         }
         // An ordinary start does not read the whole log.
@@ -61,11 +64,11 @@ impl RelocationTracker {
         }
 
         let before: PeerAddressHistory =
-            MarkerFile::PeerAddresses.read(&config.datadir).unwrap_or_default();
+            MarkerFile::PeerAddresses.read(datadir).unwrap_or_default();
         let mut history = before.clone();
-        let policy = history
-            .record_start(&addresses, |address| is_own_socket(address, config.raft.listen_addr));
-        let datadir = addresses.has_other_members().then(|| config.datadir.clone());
+        let policy =
+            history.record_start(&addresses, |address| is_own_socket(address, options.listen_addr));
+        let datadir = addresses.has_other_members().then(|| datadir.to_owned());
         let tracker = Self { policy, history, datadir };
         // A full disk prevents only a start that has new addresses to avoid.
         if tracker.history != before

@@ -10,7 +10,6 @@ use blockraft_api::{ProcessClockTime, RemoteClockReading, RequestDeadline};
 use blockraft_primitives::NodeId;
 use blockraft_raft::{PeerTrafficClass, ProposeError, RaftNode, StateMachineResponse};
 use bytes::{Buf, Bytes};
-use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     sync::{

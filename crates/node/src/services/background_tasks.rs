@@ -11,6 +11,7 @@ use crate::{
         cluster_report::ClusterReporter,
         operator_api::{self, OperatorRequestHandler},
     },
+    blocks::producer_fitness::ProducerFitness,
     blocks::{
         kzg_trusted_setup,
         producer::{BlockProducerHandle, BlockProducerOptions, BlockProducerTask},

@@ -60,8 +60,15 @@ impl RaftService {
         let relocation = {
             let config = config.clone();
             let log = chain.store.raft_log();
-            let load =
-                move || Ok(RelocationTracker::load(&config, identity.node_id, &log, &stored)?);
+            let load = move || {
+                Ok(RelocationTracker::load(
+                    &config.raft,
+                    &config.datadir,
+                    identity.node_id,
+                    &log,
+                    &stored,
+                )?)
+            };
             run_blocking_task(load).await?
         };
         let transport = PeerTransport::new(identity, transport_config(config), spawner.clone());

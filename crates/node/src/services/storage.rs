@@ -1,5 +1,6 @@
 //! Starts a member's storage: the store, the chain and the write-behind thread.
 
+use super::startup_block_source::resolve_inherited_take_over;
 use crate::{
     NodeServicesConfig,
     chain::{
@@ -55,7 +56,7 @@ pub(super) async fn open_storage(
             return Err(NodeError::HistoryTooShort { got, expected });
         }
         check_block_source(&config, &store)?;
-        crate::follow::resolve_inherited_take_over(&config, &store)?;
+        resolve_inherited_take_over(&config, &store)?;
         if config.block_production.root_sharing_flag_given {
             tracing::warn!(
                 "--root-sharing has no effect: the leader always computes the state root; remove the flag"

@@ -5,7 +5,7 @@ use super::{
     CONTRACT_INIT_CODE, CONTRACT_RUNTIME_CODE, CREATE2_DEPLOYER, ChainTestHarness,
     execution_audit::verdict, open_test_chain, root_from_scratch,
 };
-use crate::{chain::ReplicatedChain, config::ExecutionAuditMode};
+use crate::{chain::ReplicatedChain, chain::execution_audit::ExecutionAuditMode};
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use blockraft_primitives::{
     AccountEdit, DevCommandLogEntry, DevelopmentCommand as Command, DevelopmentCommandOutcome,

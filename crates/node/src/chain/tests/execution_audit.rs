@@ -2,7 +2,7 @@
 //! block has been changed.
 
 use super::ChainTestHarness;
-use crate::{chain::execution_audit::BlockAuditJob, config::ExecutionAuditMode};
+use crate::{chain::execution_audit::BlockAuditJob, chain::execution_audit::ExecutionAuditMode};
 use alloy_consensus::Eip658Value;
 use alloy_primitives::{Address, Log, U256};
 use blockraft_primitives::{

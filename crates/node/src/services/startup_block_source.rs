@@ -13,7 +13,7 @@ use std::sync::Arc;
 /// # Errors
 /// [`NodeError::InheritedTakeOver`] if it cannot follow, because a log or other members may rely on
 /// the take-over.
-pub(crate) fn resolve_inherited_take_over(
+pub(super) fn resolve_inherited_take_over(
     config: &NodeServicesConfig,
     store: &Store,
 ) -> Result<(), NodeError> {
