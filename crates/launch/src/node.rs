@@ -90,7 +90,7 @@ impl LaunchedNode {
         tokio::select! {
             biased;
             error = self.services.wait_for_failure() => error,
-            () = self.rpc.closed() => NodeError::TaskEnded("RPC server"),
+            () = self.rpc.closed() => NodeError::task_ended("RPC server"),
         }
     }
 

@@ -62,7 +62,7 @@ pub(crate) async fn start_rpc_servers(
     let rpc = runtime
         .spawn(start)
         .await
-        .map_err(|_| NodeError::TaskEnded("RPC server startup task"))?
+        .map_err(|_| NodeError::task_ended("RPC server startup task"))?
         .map_err(|error| NodeError::Rpc(error.into()))?;
     let calls = rpc.forwarded_rpc_handler();
     services.serve_forwarded_calls(Box::new(move |request| {

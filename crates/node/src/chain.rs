@@ -20,7 +20,7 @@ pub(crate) mod trie;
 
 use crate::{
     chain::proposed_entry_cache::ProposedEntryCache,
-    error::NodeError,
+    chain_error::ChainError,
     observe::{block_timeline::TxLifecycleRecorder, remote_work_totals::WorkForPeersTotals},
     peers::request_deadline::InFlightLeaderWrites,
 };
@@ -111,7 +111,7 @@ pub(crate) fn open_chain(
     store: Store,
     options: ChainOptions,
     trie_memory_bytes: usize,
-) -> Result<Arc<ReplicatedChain>, NodeError> {
+) -> Result<Arc<ReplicatedChain>, ChainError> {
     system_contracts::warn_of_missing_system_contracts(&store)?;
     let thread_count =
         options.threads.unwrap_or_else(|| blockraft_storage::ResourceBudget::current().cores);
@@ -196,7 +196,7 @@ impl ReplicatedChain {
         address: Address,
         slots: &[U256],
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<AccountProof, NodeError> {
+    ) -> Result<AccountProof, ChainError> {
         let edits = self
             .store
             .development_state()
@@ -212,7 +212,7 @@ impl ReplicatedChain {
         number: u64,
         changes: &StateDiff,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<B256, NodeError> {
+    ) -> Result<B256, ChainError> {
         let edits = self
             .store
             .development_state()
@@ -229,7 +229,7 @@ impl ReplicatedChain {
 
     /// Installs a state snapshot from another member, replacing the local state, and notifies
     /// subscribers of the changes.
-    pub(crate) fn install_snapshot(&self, staged: StagedGeneration) -> Result<(), NodeError> {
+    pub(crate) fn install_snapshot(&self, staged: StagedGeneration) -> Result<(), ChainError> {
         let mut trie = self.trie.lock();
         let mut pool = self.pool.write();
         let _replacement = self.head_history.begin_replacement();

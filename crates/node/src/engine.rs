@@ -20,7 +20,7 @@ mod upstream_block_validation;
 pub(crate) use payload_executor::PayloadExecutor;
 pub(crate) use upstream_block_validation::{FetchedUpstreamBlock, UpstreamBlockRejection};
 
-use crate::{chain::ReplicatedChain, error::NodeError, peers::PeerClient};
+use crate::{chain::ReplicatedChain, chain_error::ChainError, peers::PeerClient};
 use alloy_consensus::{Block, Header, Sealed, TxEnvelope};
 use alloy_eips::eip7928::BlockAccessList;
 use alloy_primitives::{B256, Bytes};
@@ -268,7 +268,7 @@ impl EngineApiTask {
                         self.reject_payload(hash, InvalidPayload { latest_valid_hash, reason })
                     );
                 }
-                Err(NodeError::State(StateReadError::Pruned { .. })) => {
+                Err(ChainError::State(StateReadError::Pruned { .. })) => {
                     return Ok(PayloadStatus::from_status(PayloadStatusEnum::Accepted));
                 }
                 // The client of another member has moved the head since the branch was found, and
@@ -444,7 +444,7 @@ fn replication_task_error(error: &JoinError) -> EngineApiError {
     ))
 }
 
-fn internal_engine_error(error: NodeError) -> EngineApiError {
+fn internal_engine_error(error: ChainError) -> EngineApiError {
     tracing::error!(%error, "an Engine API request failed with an internal error");
     EngineApiError::Internal(error.to_string())
 }

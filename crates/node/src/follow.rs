@@ -26,6 +26,7 @@ mod upstream_halt_check;
 mod upstream_head_watcher;
 mod upstream_take_over;
 
+pub use error::FollowStartError;
 pub(crate) use follower_task::UpstreamFollowTask;
 pub use inherited_chain_settings::settings_lost_by_chain_take_over;
 pub(crate) use inherited_chain_settings::settings_retained_by_take_over;

@@ -48,6 +48,7 @@ mod admin;
 mod blocking_task;
 mod blocks;
 mod chain;
+mod chain_error;
 mod clock;
 mod compat;
 mod config;
@@ -79,15 +80,17 @@ pub use blockraft_scheduler::{
 pub use blockraft_txpool::LocalTxSubmissionRules;
 pub use chain::execution_audit::ExecutionAuditMode;
 pub use chain::read_only_mode::is_read_only_chain;
+pub use chain_error::ChainError;
 pub use clock::unix_now_seconds;
 pub use config::{
     BlockProductionOptions, DevelopmentNodeOptions, NodeServicesConfig, PersistentForkOptions,
     RpcServerInfo, StorageOptions,
 };
 pub use error::{DevelopmentCommandError, NodeError};
-pub use follow::FollowChainOptions;
 pub use follow::settings_lost_by_chain_take_over;
+pub use follow::{FollowChainOptions, FollowStartError};
 pub use membership::bootstrap::is_new_or_single_member;
+pub use membership::error::ChainAbandoned;
 pub use membership::raft_options::{
     DEFAULT_RAFT_ELECTION_TIMEOUT_MS, DEFAULT_RAFT_HEARTBEAT_MS, RaftOptions,
 };

@@ -4,6 +4,7 @@ pub(crate) mod bootstrap;
 mod change_probes;
 pub(crate) mod changes;
 pub(crate) mod discovery_handshake;
+pub(crate) mod error;
 pub(crate) mod leader_discovery;
 pub(crate) mod peer_version_check;
 pub(crate) mod raft_options;

@@ -14,6 +14,7 @@ mod chain_take_over;
 mod cluster_recovery;
 mod cluster_restore;
 mod datadir_reset;
+mod error;
 mod repair_from_peer;
 mod retired_generation_backup;
 mod shard_rebuild;
@@ -32,6 +33,7 @@ pub use cluster_recovery::{
 };
 pub use cluster_restore::{RestoredCluster, count_members};
 pub use datadir_reset::reset_to_genesis;
+pub use error::OfflineError;
 pub use repair_from_peer::{RepairSourcePeer, repair_state_from_peer};
 pub use retired_generation_backup::{RetiredGenerationBackup, back_up_retired_generation};
 pub use shard_rebuild::{

@@ -69,7 +69,8 @@ impl NodeServices {
     }
 
     async fn start_unboxed(config: NodeServicesConfig) -> Result<Self, NodeError> {
-        let metrics = telemetry::install_metrics_recorder()?;
+        let metrics = telemetry::install_metrics_recorder()
+            .map_err(|error| NodeError::MetricsSetup(error.to_string()))?;
         let spawner = TaskSpawner::default();
         let (builder, base_maintenance) = storage::open_storage(&config, &spawner).await?;
         let chain = builder.chain.clone();
@@ -223,7 +224,7 @@ impl NodeServices {
         };
         match tokio::time::timeout(Duration::from_secs(READY_TIMEOUT_SECONDS), ready).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(NodeError::TaskEnded("status task")),
+            Ok(Err(_)) => Err(NodeError::task_ended("status task")),
             Err(_) => Err(NodeError::NoLeader(READY_TIMEOUT_SECONDS)),
         }
     }
@@ -239,9 +240,9 @@ impl NodeServices {
             }
             error = self.tasks.raft.wait_for_failure() => NodeError::RaftFailed(error),
             error = self.persister.wait_for_failure() => error,
-            Ok(error) = &mut self.tasks.scrub_failure => error,
-            Ok(error) = &mut self.tasks.divergence_failure => error,
-            name = self.spawner.wait_for_critical_exit() => NodeError::TaskEnded(name),
+            Ok(damage) = &mut self.tasks.scrub_failure => NodeError::StateDamaged(damage),
+            Ok(error) = &mut self.tasks.divergence_failure => error.into(),
+            name = self.spawner.wait_for_critical_exit() => NodeError::task_ended(name),
         }
     }
 

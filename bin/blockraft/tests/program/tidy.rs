@@ -319,7 +319,7 @@ fn node_still_logs_the_phrase_by_which_chaos_counts_abandoned_chains() {
         .next()
         .unwrap();
     assert!(
-        read("crates/node/src/error.rs").contains(phrase),
+        read("crates/node/src/membership/error.rs").contains(phrase),
         "update CHAIN_ABANDONED_LOG_TEXT: {phrase}"
     );
 }

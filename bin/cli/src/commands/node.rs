@@ -15,8 +15,8 @@ use crate::{
 use anyhow::Context;
 use blockraft_launch::{LaunchedNode, NodeConfig, RpcOptions, RpcRuntime};
 use blockraft_node::{
-    BlockProductionOptions, MemberAddresses, NodeError, PersistentForkOptions, RaftOptions,
-    StorageOptions, is_new_or_single_member, is_read_only_chain, offline,
+    BlockProductionOptions, ChainAbandoned, MemberAddresses, NodeError, PersistentForkOptions,
+    RaftOptions, StorageOptions, is_new_or_single_member, is_read_only_chain, offline,
 };
 use blockraft_primitives::{ClusterGenesis, node_number_from_raft_id};
 use blockraft_rpc::{DevChainRpcOptions, ShutdownDrainPolicy};
@@ -129,8 +129,10 @@ pub(crate) async fn serve_with_auto_repair(
             Err(error) => error,
         };
         let unused_at = match error.downcast_ref() {
-            Some(NodeError::SplitBrain { unused_at }) => Some(*unused_at),
-            Some(NodeError::MinorityChain { .. }) => {
+            Some(NodeError::Abandoned(ChainAbandoned::SplitBrain { unused_at })) => {
+                Some(*unused_at)
+            }
+            Some(NodeError::Abandoned(ChainAbandoned::MinorityChain { .. })) => {
                 let last_diverged_at = diverged_at.replace(Instant::now());
                 if last_diverged_at.is_some_and(|at| at.elapsed() < REJOIN_INTERVAL_MIN) {
                     return Err(error.context(

@@ -11,7 +11,10 @@ use crate::{
     },
 };
 use anyhow::Context;
-use blockraft_node::{NodeError, offline::back_up_retired_generation};
+use blockraft_node::{
+    ChainError,
+    offline::{OfflineError, back_up_retired_generation},
+};
 use blockraft_storage::{
     AtomicFileWriter, RetiredDataKind, RetiredGenerationInfo, RetiredGenerationOrFile,
     StorageError, list_retired_generations, remove_retired_generation,
@@ -163,11 +166,11 @@ fn save_retired_as_backup(
 
 /// Rewords a state root mismatch for a retired chain (one that this member has set aside), because
 /// the usual advice assumes that other members have the same chain.
-fn explain_state_root_mismatch(error: NodeError, generation: &Path) -> anyhow::Error {
+fn explain_state_root_mismatch(error: OfflineError, generation: &Path) -> anyhow::Error {
     match error {
-        NodeError::StateTransfer(StateTransferError::Storage(
+        OfflineError::Chain(ChainError::StateTransfer(StateTransferError::Storage(
             StorageError::BackupStateRootMismatch { block, .. },
-        )) => {
+        ))) => {
             anyhow::anyhow!(
                 "the retired database's state does not match the state root of block {block}, so a \
                  backup of it could not be restored. Save its blocks with `blockraft export \

@@ -4,8 +4,8 @@
 use crate::{
     blocks::producer_fitness::ProducerFitness,
     chain::{BlockBuilder, ReplicatedChain},
+    chain_error::ChainError,
     clock::BlockTimestampClock,
-    error::NodeError,
     observe::block_timeline::BlockBuildTimes,
     peers::{
         TxAdmissionConditions, entry_size::can_replicate,
@@ -460,14 +460,14 @@ fn build_replicable_block(
     builder: &BlockBuilder,
     raft: &RaftNode,
     request: &BlockBuildRequest,
-) -> Result<(BlockProposal, BlockBuildTimes), NodeError> {
+) -> Result<(BlockProposal, BlockBuildTimes), ChainError> {
     let (proposal, stages) = builder.build(request)?;
     let bytes = proposal.encoded_entry.len();
     // An instant block shares its entry with its batch. If it fails, an ordinary build follows.
     let reserve = if request.instant_mining_batch.is_some() { BLOCK_ENTRY_BYTES_MAX } else { 0 };
     if !can_replicate(raft, bytes + reserve) {
         builder.chain.trie.abandon_block(proposal.block.header.hash())?;
-        return Err(NodeError::OversizedBlock { bytes });
+        return Err(ChainError::OversizedBlock { bytes });
     }
     Ok((proposal, stages))
 }

@@ -9,8 +9,8 @@ use super::{
     state_divergence::FailedLogEntry, trie::TrieBlockUpdate,
 };
 use crate::{
+    chain_error::ChainError,
     clock::Stopwatch,
-    error::NodeError,
     observe::{pool_lock_timing::TimedLockGuard, transaction_log},
 };
 use blockraft_primitives::{
@@ -40,7 +40,7 @@ impl ReplicatedChain {
         &self,
         position: RaftLogPosition,
         bytes: &[u8],
-    ) -> Result<AppliedEntryResult, NodeError> {
+    ) -> Result<AppliedEntryResult, ChainError> {
         let stopwatch = Stopwatch::start();
         let index = position.index;
         let result = transaction_log::with_removals_logged(&self.pool, || {
@@ -67,7 +67,7 @@ impl ReplicatedChain {
         &self,
         position: RaftLogPosition,
         bytes: &[u8],
-    ) -> Result<AppliedEntryResult, NodeError> {
+    ) -> Result<AppliedEntryResult, ChainError> {
         // The leader still has its own entries in decoded form.
         let index = position.index;
         let cached_entry = self.proposed_entries.take(bytes);
@@ -149,7 +149,7 @@ impl ReplicatedChain {
         &self,
         index: u64,
         append: AppendBlockStep,
-    ) -> Result<AppliedEntryStepOutput, NodeError> {
+    ) -> Result<AppliedEntryStepOutput, ChainError> {
         let hash = append.hash();
         let source = append.source();
         let header = append.header();
@@ -162,7 +162,7 @@ impl ReplicatedChain {
         let trie = match updated {
             // The trie has verified the parent's root. The block's builder has applied it without
             // this check, and is repaired once the members have compared their chains.
-            Err(error @ NodeError::StateRootMismatch { number, got, .. })
+            Err(error @ ChainError::StateRootMismatch { number, got, .. })
                 if number == header.number =>
             {
                 let Some(rejection) = append.reject_for_state_root(self, got)? else {

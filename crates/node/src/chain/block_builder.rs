@@ -8,8 +8,8 @@ use super::{
     state_prefetch::prefetch_accounts,
 };
 use crate::{
+    chain_error::ChainError,
     clock::{Stopwatch, record_stage_time},
-    error::NodeError,
     observe::{block_timeline::BlockBuildTimes, transaction_log::log_step},
 };
 use alloy_consensus::{Header, Transaction as _};
@@ -60,7 +60,7 @@ impl BlockBuilder {
     pub(crate) fn build(
         &self,
         request: &BlockBuildRequest,
-    ) -> Result<(BlockProposal, BlockBuildTimes), NodeError> {
+    ) -> Result<(BlockProposal, BlockBuildTimes), ChainError> {
         let built = self.build_within_limits(request);
         if let Err(error) = &built {
             self.chain.divergence.report_if_wrong_state(error, None);
@@ -71,7 +71,7 @@ impl BlockBuilder {
     fn build_within_limits(
         &self,
         request: &BlockBuildRequest,
-    ) -> Result<(BlockProposal, BlockBuildTimes), NodeError> {
+    ) -> Result<(BlockProposal, BlockBuildTimes), ChainError> {
         let mut limit = TxSelectionLimit::FULL_BLOCK;
         loop {
             let (proposal, stages) = self.build_once(request, limit)?;
@@ -98,7 +98,7 @@ impl BlockBuilder {
         &self,
         request: &BlockBuildRequest,
         limit: TxSelectionLimit,
-    ) -> Result<(BlockProposal, BlockBuildTimes), NodeError> {
+    ) -> Result<(BlockProposal, BlockBuildTimes), ChainError> {
         let ReplicatedChain { store, timelines, trie, .. } = &*self.chain;
         let mut stages =
             BlockBuildTimes { started_at: timelines.now(), ..BlockBuildTimes::default() };
@@ -142,7 +142,7 @@ impl BlockBuilder {
         request: &BlockBuildRequest,
         plan: &BlockBuildPlan<'_>,
         view: StateView,
-    ) -> Result<BuiltBlock, NodeError> {
+    ) -> Result<BuiltBlock, ChainError> {
         let time_max = request.execution_time_max;
         let input = self.input_within_time(request, plan);
         let candidates = input.candidate_transactions;
@@ -276,10 +276,10 @@ impl BlockBuilder {
 
 /// Fails unless a header decodes to itself. The leader applies its own entries without decoding
 /// them, so it would otherwise acknowledge a block that no member can read.
-fn verify_header_round_trip(header: &Header) -> Result<(), NodeError> {
+fn verify_header_round_trip(header: &Header) -> Result<(), ChainError> {
     match alloy_rlp::decode_exact::<Header>(alloy_rlp::encode(header)) {
         Ok(decoded) if decoded == *header => Ok(()),
-        _ => Err(NodeError::UndecodableHeader { number: header.number }),
+        _ => Err(ChainError::UndecodableHeader { number: header.number }),
     }
 }
 

@@ -1,7 +1,7 @@
 //! The threads that execute blocks and compute their state roots.
 
 use super::lazy_thread_pool::start_thread_pool;
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use rayon::ThreadPool;
 use std::{ops::Deref, sync::OnceLock};
 
@@ -23,7 +23,7 @@ pub(crate) struct BlockThreadPool {
 }
 
 impl BlockThreadPool {
-    pub(crate) fn start(thread_count_max: usize) -> Result<Self, NodeError> {
+    pub(crate) fn start(thread_count_max: usize) -> Result<Self, ChainError> {
         let initial = start_thread_pool("block", thread_count_max.min(INITIAL_THREAD_COUNT_MAX))?;
         Ok(Self { thread_count_max, initial, full: OnceLock::new() })
     }

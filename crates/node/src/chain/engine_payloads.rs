@@ -2,7 +2,7 @@
 //! computing their state roots.
 
 use super::{HeadStateTrie, ReplicatedChain, trie::compute_undo_diff};
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use alloy_primitives::B256;
 use blockraft_primitives::{
     LogEntry, StateDiff, is_new_head_entry, is_submitted_payload_entry,
@@ -17,7 +17,7 @@ use std::sync::Arc;
 impl ReplicatedChain {
     /// Restores the Engine API's submitted payloads and payload build requests from the applied log
     /// at startup.
-    pub(crate) fn restore_submitted_payloads(&self) -> Result<(), NodeError> {
+    pub(crate) fn restore_submitted_payloads(&self) -> Result<(), ChainError> {
         let Some(last) = self.store.applied_position().position else { return Ok(()) };
         let read_back = |is_kind: fn(&[u8]) -> bool, count_max| {
             let is_wanted =
@@ -52,7 +52,7 @@ impl HeadStateTrie {
         branch: &PayloadBranch,
         diff: &Arc<StateDiff>,
         seal: impl FnOnce(B256) -> B256,
-    ) -> Result<B256, NodeError> {
+    ) -> Result<B256, ChainError> {
         let mut cell = self.lock();
         let head = self.store.head();
         // The blocks of a followed chain become the head in batches.

@@ -1,7 +1,7 @@
 //! Manages a fork's access to its upstream state, and replaces it when the chain is replaced.
 
 use super::{ReplicatedChain, apply_log_entry::AppliedEntryStepOutput};
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use blockraft_api::HeadHistory;
 use blockraft_replica::{ChainEvent, LogEntryStepEffects, ReplaceChainStep};
 use blockraft_storage::state_transfer::StagedGeneration;
@@ -25,7 +25,7 @@ impl ReplicatedChain {
     pub(super) fn install_store_and_fork_backend(
         &self,
         staged: StagedGeneration,
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), ChainError> {
         let origin = ForkOriginBlock::from_genesis(&staged.store().genesis());
         let moved =
             self.fork_backend().zip(origin).filter(|(old, new)| old.origin().hash != new.hash);
@@ -48,7 +48,7 @@ impl ReplicatedChain {
     pub(super) fn restart_from_genesis(
         &self,
         restart: ReplaceChainStep,
-    ) -> Result<AppliedEntryStepOutput, NodeError> {
+    ) -> Result<AppliedEntryStepOutput, ChainError> {
         let refuse = |reason| Ok(self.apply_update(restart.step_if_fork_unreadable(reason)));
         let staged = self.next_fork_backend.lock().take();
         let origin = ForkOriginBlock::from_genesis(&restart.genesis);

@@ -2,7 +2,7 @@
 //! in the log before the block is proposed.
 
 use super::{BlockBuilder, distributed_execution::Sharing};
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use alloy_primitives::Address;
 use blockraft_api::TxLocalExecutionReason;
 use blockraft_execution::{
@@ -24,7 +24,7 @@ impl BlockBuilder {
         request: &BlockBuildRequest,
         plan: &mut BlockBuildPlan<'_>,
         view: StateView,
-    ) -> Result<BuiltBlock, NodeError> {
+    ) -> Result<BuiltBlock, ChainError> {
         self.fetch_base_values(base, &view, plan)?;
 
         let input = self.input_within_time(request, plan);
@@ -48,12 +48,12 @@ impl BlockBuilder {
         base: &ForkBackend,
         view: &StateView,
         plan: &mut BlockBuildPlan<'_>,
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), ChainError> {
         let input = plan.execution_input();
         let unapplied = plan.unapplied_blocks;
         let missing_in = |trial: &Arc<SpeculativeForkStateReader>,
                           is_wanted: &dyn Fn(Address) -> bool|
-         -> Result<Vec<UpstreamStateKey>, NodeError> {
+         -> Result<Vec<UpstreamStateKey>, ChainError> {
             let wanted = input.candidate_transactions.iter().filter(|tx| is_wanted(tx.signer()));
             let candidates: Vec<_> = wanted.cloned().collect();
             let state =

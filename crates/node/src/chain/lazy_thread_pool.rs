@@ -1,6 +1,6 @@
 //! A rayon thread pool for occasional work, whose threads are not started in advance.
 
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use parking_lot::Mutex;
 use rayon::ThreadPool;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ impl LazyThreadPool {
         &self,
         name: &'static str,
         threads: usize,
-    ) -> Result<Arc<ThreadPool>, NodeError> {
+    ) -> Result<Arc<ThreadPool>, ChainError> {
         let mut pool = self.0.lock();
         if let Some(pool) = &*pool {
             return Ok(pool.clone());
@@ -36,10 +36,10 @@ impl LazyThreadPool {
 pub(super) fn start_thread_pool(
     name: &'static str,
     threads: usize,
-) -> Result<ThreadPool, NodeError> {
+) -> Result<ThreadPool, ChainError> {
     rayon::ThreadPoolBuilder::new()
         .num_threads(threads)
         .thread_name(move |index| format!("{name}-{index}"))
         .build()
-        .map_err(|error| NodeError::ThreadSpawn(std::io::Error::other(error)))
+        .map_err(|error| ChainError::ThreadSpawn(std::io::Error::other(error)))
 }

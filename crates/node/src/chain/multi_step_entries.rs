@@ -2,7 +2,7 @@
 //! resets, loaded blocks and a fork's base values.
 
 use super::{ReplicatedChain, apply_log_entry::AppliedEntryStepOutput};
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use alloy_eips::BlockNumHash;
 use blockraft_replica::{
     AppliedEntryResult, ChainEvent, LogEntryApplyStep, LogEntryStepEffects, PendingLogEntrySteps,
@@ -17,7 +17,7 @@ impl ReplicatedChain {
         index: u64,
         mut steps: PendingLogEntrySteps,
         is_local_proposal: bool,
-    ) -> Result<AppliedEntryResult, NodeError> {
+    ) -> Result<AppliedEntryResult, ChainError> {
         // Clients see a reorganization as one change, so its notifications wait for its last step.
         let head_change =
             if steps.is_reorg() { Some(self.store.begin_head_change()) } else { None };
@@ -108,7 +108,7 @@ impl ReplicatedChain {
         &self,
         index: u64,
         step: LogEntryApplyStep,
-    ) -> Result<AppliedEntryStepOutput, NodeError> {
+    ) -> Result<AppliedEntryStepOutput, ChainError> {
         match step {
             LogEntryApplyStep::Update(update) => return Ok(self.apply_update(*update)),
             LogEntryApplyStep::AppendBlock(append) => return self.append_block(index, *append),
@@ -137,7 +137,7 @@ impl ReplicatedChain {
 
     /// Unwinds the chain. If this member has pruned the target's state, it fails before it changes
     /// anything.
-    fn unwind_blocks(&self, unwind: UnwindChainStep) -> Result<AppliedEntryStepOutput, NodeError> {
+    fn unwind_blocks(&self, unwind: UnwindChainStep) -> Result<AppliedEntryStepOutput, ChainError> {
         let from = self.store.head_number();
         let to = unwind.target_header.number;
         let _pruning_guard = if to < from { Some(self.store.suspend_pruning()) } else { None };

@@ -2,7 +2,7 @@
 //! shard.
 
 use super::lazy_thread_pool::start_thread_pool;
-use crate::{clock::Stopwatch, error::NodeError};
+use crate::{chain_error::ChainError, clock::Stopwatch};
 use blockraft_primitives::limits::{
     UNPERSISTED_BLOCK_COUNT_MAX, UNPERSISTED_BYTES_MAX, UNPERSISTED_STATE_KEY_COUNT_MAX,
 };
@@ -189,7 +189,7 @@ impl PersistenceService {
     /// Runs the persister until it is stopped, and then persists once more. It writes every half
     /// second (less often under load or while idle), or on request. A full disk pauses persisting,
     /// and with it applying, until there is free space.
-    pub(crate) fn run(&self, store: &Store) -> Result<(), NodeError> {
+    pub(crate) fn run(&self, store: &Store) -> Result<(), ChainError> {
         // Use a dedicated pool, so that disk waits never block threads that execute blocks.
         let thread_count = usize::from(store.genesis().options.shards).min(SHARD_WRITER_COUNT_MAX);
         let pool = start_thread_pool("persister", thread_count)?;

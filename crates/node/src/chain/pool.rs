@@ -3,7 +3,7 @@
 //! Only log entries change it. The `txpool` crate has its rules.
 
 use super::{ReplicatedChain, state_prefetch};
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use blockraft_primitives::{StateReadError, Transaction};
 use blockraft_txpool::{PrecheckedTxBatch, TransactionPool};
 
@@ -28,7 +28,7 @@ impl ReplicatedChain {
     }
 
     /// Loads the transaction pool as it was stored at the last applied log entry.
-    pub(crate) fn load_stored_pool(&self) -> Result<TransactionPool, NodeError> {
+    pub(crate) fn load_stored_pool(&self) -> Result<TransactionPool, ChainError> {
         Ok(blockraft_replica::restore_pool_from_records(self, self.store.pool_records()?)?)
     }
 

@@ -11,7 +11,7 @@ use crate::{
         skipped_log_entries::{SkippedLogEntryTracker, is_pruned_error},
         state_transfer_donor::StateTransferDonorService,
     },
-    error::NodeError,
+    chain_error::ChainError,
 };
 use alloy_primitives::B64;
 use blockraft_primitives::{
@@ -66,7 +66,7 @@ impl ChainRaftApplication {
         &self,
         state: VerifiedReplacementState,
         stop: &CancellationToken,
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), ChainError> {
         let _applying = self.skipped_entries.lock();
         let Some(skipped) = self.skipped_entries.skipped_range() else { return Ok(()) };
         let log = self.chain.store.raft_log();
@@ -87,12 +87,12 @@ impl ChainRaftApplication {
             let records = log.read(index..skipped.last + 1, SKIPPED_ENTRY_READ_BYTES_MAX)?;
             if records.is_empty() {
                 let source = std::io::ErrorKind::NotFound.into();
-                return Err(NodeError::UndecodableLogEntry { index, source });
+                return Err(ChainError::UndecodableLogEntry { index, source });
             }
             for record in records {
                 let entry = CommittedEntry::decode(record.index, &record.bytes);
                 self.apply_or_skip(
-                    entry.map_err(|source| NodeError::UndecodableLogEntry { index, source })?,
+                    entry.map_err(|source| ChainError::UndecodableLogEntry { index, source })?,
                 )?;
                 index += 1;
             }
@@ -101,7 +101,7 @@ impl ChainRaftApplication {
     }
 
     /// Installs another member's state, and returns the index of the last log entry applied to it.
-    fn replace_state(&self, state: VerifiedReplacementState) -> Result<u64, NodeError> {
+    fn replace_state(&self, state: VerifiedReplacementState) -> Result<u64, ChainError> {
         let staged = state.prepare_install(&self.chain)?;
         let index = staged.store().applied_position().position.map_or(0, |position| position.index);
         self.chain.install_snapshot(staged)?;
@@ -112,7 +112,7 @@ impl ChainRaftApplication {
 
     /// Applies or skips a committed entry. Once an entry needs a pruned block, it and all later
     /// entries are skipped until a state transfer completes.
-    fn apply_or_skip(&self, entry: CommittedEntry) -> Result<StateMachineResponse, NodeError> {
+    fn apply_or_skip(&self, entry: CommittedEntry) -> Result<StateMachineResponse, ChainError> {
         let store = &self.chain.store;
         let position = entry.position;
         let index = position.index;
@@ -158,7 +158,7 @@ impl ChainRaftApplication {
     /// the genesis stems from a fork reset, which may have happened only on a chain that is now
     /// retired. Only a member that bootstrapped the cluster knows that the log began on that
     /// genesis.
-    fn may_have_different_genesis(&self, entry: &CommittedEntry) -> Result<bool, NodeError> {
+    fn may_have_different_genesis(&self, entry: &CommittedEntry) -> Result<bool, ChainError> {
         let store = &self.chain.store;
         let CommittedEntryPayload::Membership(membership) = &entry.payload else {
             return Ok(false);
@@ -216,7 +216,7 @@ impl ReplicatedChain {
     pub(crate) fn apply_raft_entry(
         &self,
         entry: CommittedEntry,
-    ) -> Result<StateMachineResponse, NodeError> {
+    ) -> Result<StateMachineResponse, ChainError> {
         let mut applied = self.store.applied_position();
         applied.position = Some(entry.position);
         match entry.payload {

@@ -5,7 +5,7 @@
 //! entry before the gap until a state transfer brings a later one. The entries after that state are
 //! then applied from the log.
 
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use blockraft_primitives::StateReadError;
 use blockraft_storage::{StorageError, Store, state_transfer::HistoryRetentionGuard};
 use parking_lot::{Mutex, MutexGuard};
@@ -86,6 +86,6 @@ impl SkippedLogEntryTracker {
 }
 
 /// Returns whether an error means that this member has pruned a block or a state.
-pub(super) fn is_pruned_error(error: &NodeError) -> bool {
-    matches!(error, NodeError::State(StateReadError::Pruned { .. }))
+pub(super) fn is_pruned_error(error: &ChainError) -> bool {
+    matches!(error, ChainError::State(StateReadError::Pruned { .. }))
 }

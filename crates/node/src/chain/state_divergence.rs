@@ -2,7 +2,7 @@
 //! evidence and exits, so that it does not serve, lead or work for others until its state is
 //! repaired.
 
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use alloy_primitives::hex;
 use blockraft_storage::Store;
 use tokio::sync::watch;
@@ -34,7 +34,7 @@ impl StateDivergenceReporter {
     /// Reports the first error that indicates a wrong state on this node; ignores all others.
     pub(super) fn report_if_wrong_state(
         &self,
-        error: &NodeError,
+        error: &ChainError,
         entry: Option<FailedLogEntry<'_>>,
     ) {
         if !error.is_state_divergence() || self.first_error.borrow().is_some() {

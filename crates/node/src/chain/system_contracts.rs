@@ -1,7 +1,7 @@
 //! Checks for the system contracts that process execution requests (EIP-7002, EIP-7251, EIP-8282)
 //! when a hardfork that needs them is scheduled.
 
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
 use alloy_primitives::Address;
 use blockraft_execution::execution_request_contracts;
@@ -10,7 +10,7 @@ use blockraft_storage::Store;
 
 /// Logs a warning for each missing system contract, because other clients reject every block
 /// without it.
-pub(super) fn warn_of_missing_system_contracts(store: &Store) -> Result<(), NodeError> {
+pub(super) fn warn_of_missing_system_contracts(store: &Store) -> Result<(), ChainError> {
     for address in missing_system_contracts(store)? {
         tracing::warn!(
             %address,
@@ -23,7 +23,7 @@ pub(super) fn warn_of_missing_system_contracts(store: &Store) -> Result<(), Node
 
 /// Returns the system contracts that Amsterdam requires and the head's state lacks. The result is
 /// empty if Amsterdam is not scheduled.
-pub(crate) fn missing_system_contracts(store: &Store) -> Result<Vec<Address>, NodeError> {
+pub(crate) fn missing_system_contracts(store: &Store) -> Result<Vec<Address>, ChainError> {
     let settings = store.settings();
     let spec = settings.spec();
     let ForkCondition::Timestamp(activation_time) =

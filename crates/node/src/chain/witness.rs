@@ -2,7 +2,7 @@
 //! gives the nodes for them.
 
 use super::ReplicatedChain;
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_api::ExecutionWitness;
 use blockraft_execution::execute_block;
@@ -18,7 +18,7 @@ impl ReplicatedChain {
         &self,
         block: &SealedBlock,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<ExecutionWitness, NodeError> {
+    ) -> Result<ExecutionWitness, ChainError> {
         let SealedBlock { header, transactions, ommers, withdrawals, .. } = block;
         let withdrawals = withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
         let parent = header.number - 1;

@@ -4,7 +4,6 @@
 use crate::{
     PersistentForkOptions,
     chain::ReplicatedChain,
-    error::NodeError,
     peers::{
         LeaderRequest, MalformedMessageError, PeerClient, PeerMessageKind, TypedPeerRequest,
         wire_messages,
@@ -103,10 +102,8 @@ impl ForkBaseTask {
     pub(crate) fn open(
         store: &Store,
         options: PersistentForkOptions,
-    ) -> Result<Option<(ForkBackend, Self)>, NodeError> {
-        let Some(origin) = ForkOriginBlock::from_genesis(&store.genesis()) else {
-            return options.upstream.map_or(Ok(None), |_| Err(NodeError::NotAFork));
-        };
+    ) -> Option<(ForkBackend, Self)> {
+        let origin = ForkOriginBlock::from_genesis(&store.genesis())?;
         let (upstream, relayed_calls) = match options.upstream {
             Some(upstream) => (upstream, None),
             None => {
@@ -124,10 +121,10 @@ impl ForkBaseTask {
             options.genesis_base_values,
             Box::new(move |key| stored.get(key)),
         );
-        Ok(Some((
+        Some((
             base.clone(),
             Self { base, unlogged_values, relayed_calls, preload_keys: options.preload_keys },
-        )))
+        ))
     }
 
     /// Runs the task that maintains the fork's upstream state, until the node stops.

@@ -2,7 +2,7 @@
 //! advance, so the state root is computed concurrently with execution.
 
 use super::payload_executor::PayloadExecutor;
-use crate::{clock::Stopwatch, error::NodeError};
+use crate::{chain_error::ChainError, clock::Stopwatch};
 use alloy_eips::eip7928::BlockAccessList;
 use blockraft_execution::{BalExecutableBlock, BlockExecutionInput, ExecutedBlock, ExecutionError};
 use blockraft_primitives::{StateDiff, StateReader};
@@ -17,8 +17,8 @@ impl PayloadExecutor {
         input: BlockExecutionInput<'_>,
         access_list: &BlockAccessList,
         state: &impl StateReader,
-        on_diff: impl FnOnce(&Arc<StateDiff>) -> Result<T, NodeError>,
-    ) -> Result<Option<(ExecutedBlock, T)>, NodeError> {
+        on_diff: impl FnOnce(&Arc<StateDiff>) -> Result<T, ChainError>,
+    ) -> Result<Option<(ExecutedBlock, T)>, ChainError> {
         let code_cache = Some(self.executor.code_cache.clone());
         let read = self.chain.workers.for_block(input.transactions.len()).install(|| {
             BalExecutableBlock::load_parent_values(input, access_list, state, code_cache)
@@ -34,9 +34,9 @@ impl PayloadExecutor {
         // them.
         let (executed, output) = thread::scope(|scope| {
             let thread = thread::Builder::new().name("listed-block".to_owned());
-            let executing = thread.spawn_scoped(scope, execute).map_err(NodeError::ThreadSpawn)?;
+            let executing = thread.spawn_scoped(scope, execute).map_err(ChainError::ThreadSpawn)?;
             let output = on_diff(bal_block.implied_state_diff());
-            Ok::<_, NodeError>((executing.join().unwrap_or(None), output))
+            Ok::<_, ChainError>((executing.join().unwrap_or(None), output))
         })?;
         match executed {
             Some(executed) => Ok(Some((executed, output?))),

@@ -4,7 +4,7 @@ use super::{
     EngineApiTask, head_moving_error, internal_engine_error, invalid_status,
     not_terminal_block_status, side_chain_state::branch_tip_header, valid_status,
 };
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
 use blockraft_api::{EngineApiError, ForkchoiceState, ForkchoiceUpdated, PayloadStatusEnum};
@@ -87,7 +87,7 @@ impl EngineApiTask {
             }
             let parent = match branch_tip_header(&self.chain, &branch) {
                 Ok(header) => header,
-                Err(NodeError::Replica(ReplicaError::HeadMoved { .. })) => continue,
+                Err(ChainError::Replica(ReplicaError::HeadMoved { .. })) => continue,
                 Err(error) => return Err(internal_engine_error(error)),
             };
             let is_valid =

@@ -5,7 +5,7 @@ use super::{
     payload_validation::{PayloadValidationRules, parent_state_availability},
     side_chain_state::{branch_tip_header, branch_tip_state},
 };
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use alloy_consensus::{Block, BlockBody, Header, Sealed, TxEip4844Variant, TxEnvelope};
 use alloy_eips::{Encodable2718, eip4895::Withdrawals, eip7594::BlobTransactionSidecarVariant};
 use alloy_hardforks::EthereumHardforks;
@@ -91,7 +91,7 @@ pub(super) fn build_payload_on_branch(
     rules: &PayloadValidationRules,
     branch: &PayloadBranch,
     request: &PayloadBuildAttributes,
-) -> Result<(ValidatedPayload, BuiltPayload), NodeError> {
+) -> Result<(ValidatedPayload, BuiltPayload), ChainError> {
     let spec = &rules.spec;
     let chain = &payload_executor.chain;
     let parent = branch_tip_header(chain, branch)?;

@@ -9,8 +9,8 @@ use super::{
 };
 use crate::{
     chain::ReplicatedChain,
+    chain_error::ChainError,
     clock::Stopwatch,
-    error::NodeError,
     import::{
         BlockImportError,
         block_checks::{find_missing_system_contract, to_block_input},
@@ -106,7 +106,7 @@ pub(super) fn validate_payload(
     parent: &Sealed<Header>,
     payload: UnvalidatedPayloadBlock<'_>,
     recovered: Option<&[Transaction]>,
-) -> Result<PayloadValidationResult, NodeError> {
+) -> Result<PayloadValidationResult, ChainError> {
     let UnvalidatedPayloadBlock { hash, block, access_list } = payload;
     let chain = &payload_executor.chain;
     let state = branch_tip_state(chain, branch)?;
@@ -150,7 +150,7 @@ pub(super) fn validate_payload(
     let (executed, root) = match executed {
         Ok(executed) => executed,
         Err(BlockImportError::Execution(ExecutionError::State(error))) => {
-            return Err(NodeError::Execution(ExecutionError::State(error)));
+            return Err(ChainError::Execution(ExecutionError::State(error)));
         }
         Err(error) => return Ok(PayloadValidationResult::Invalid(Box::new(error))),
     };
@@ -244,7 +244,7 @@ fn execute_without_bal(
     early: PreExecutedTxOutcomes,
     branch: &PayloadBranch,
     state: &PayloadBranchState,
-) -> Result<Result<ExecutedBlock, BlockImportError>, NodeError> {
+) -> Result<Result<ExecutedBlock, BlockImportError>, ChainError> {
     let execution = Stopwatch::start();
     let mut failure = None;
     let executed = if input.spec.is_byzantium_active_at_block(input.header.number) {
@@ -272,7 +272,7 @@ fn execute_without_bal(
 fn ancestors_for_ommer_check(
     chain: &ReplicatedChain,
     branch: &PayloadBranch,
-) -> Result<Vec<AncestorBlock>, NodeError> {
+) -> Result<Vec<AncestorBlock>, ChainError> {
     let on_branch = branch.payloads.iter().rev().take(OMMER_DEPTH_MAX);
     let mut ancestors: Vec<_> =
         on_branch.map(|it| AncestorBlock::new(it.header.clone(), &it.log_entry.ommers)).collect();

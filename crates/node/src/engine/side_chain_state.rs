@@ -1,6 +1,6 @@
 //! The state at the tip of a branch of payloads.
 
-use crate::{chain::ReplicatedChain, error::NodeError};
+use crate::{chain::ReplicatedChain, chain_error::ChainError};
 use alloy_consensus::{Header, Sealed};
 use blockraft_primitives::{BlockDiffLayer, LayeredState, StateReadError};
 use blockraft_replica::{PayloadBranch, ReplicaError};
@@ -26,12 +26,13 @@ pub(super) fn branch_tip_state(
 pub(super) fn branch_tip_header(
     chain: &ReplicatedChain,
     branch: &PayloadBranch,
-) -> Result<Sealed<Header>, NodeError> {
+) -> Result<Sealed<Header>, ChainError> {
     if let Some(payload) = branch.payloads.last() {
         return Ok(payload.header.clone());
     }
     let (number, expected) = branch.committed_ancestor;
-    let moved =
-        || NodeError::Replica(ReplicaError::HeadMoved { got: chain.store.head().hash(), expected });
+    let moved = || {
+        ChainError::Replica(ReplicaError::HeadMoved { got: chain.store.head().hash(), expected })
+    };
     chain.store.header(number)?.filter(|header| header.hash() == expected).ok_or_else(moved)
 }

@@ -1,6 +1,6 @@
 //! Finds the terminal proof-of-work block.
 
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::U256;
 use blockraft_primitives::StateReadError;
@@ -35,7 +35,7 @@ impl TerminalPowBlockFinder {
         &mut self,
         store: &Store,
         header: &Sealed<Header>,
-    ) -> Result<bool, NodeError> {
+    ) -> Result<bool, ChainError> {
         let Some(terminal) = self.terminal_total_difficulty else { return Ok(true) };
         if header.number > 0 && header.difficulty.is_zero() {
             return Ok(true);

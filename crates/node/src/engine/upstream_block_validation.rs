@@ -10,7 +10,7 @@ use super::{
     side_chain_state::{branch_tip_header, branch_tip_state},
 };
 use crate::{
-    error::NodeError, import::BlockImportError,
+    chain_error::ChainError, import::BlockImportError,
     sharing::sender_recovery::recover_senders_in_parallel,
 };
 use alloy_consensus::{Block, TxEnvelope};
@@ -49,7 +49,7 @@ impl EngineApiTask {
         &self,
         branch: &mut PayloadBranch,
         FetchedUpstreamBlock { hash, block, access_list, transactions }: &FetchedUpstreamBlock,
-    ) -> Result<Option<UpstreamBlockRejection>, NodeError> {
+    ) -> Result<Option<UpstreamBlockRejection>, ChainError> {
         let parent = branch_tip_header(&self.chain, branch)?;
         let rules =
             PayloadValidationRules::for_followed_block(&self.payload_executor, &block.header);
@@ -90,7 +90,7 @@ impl EngineApiTask {
         branch: &PayloadBranch,
         hash: B256,
         Block { header, body }: &Block<TxEnvelope>,
-    ) -> Result<Option<PoaClientDeviationSet>, NodeError> {
+    ) -> Result<Option<PoaClientDeviationSet>, ChainError> {
         let indexed: Vec<_> = body.transactions.iter().enumerate().collect();
         let recovered = recover_senders_in_parallel(&rules.spec, header.number, &indexed);
         let transactions: Vec<_> = recovered.into_iter().flatten().collect();

@@ -1,4 +1,4 @@
-//! The errors of a take-over by a running cluster.
+//! The errors of starting to follow a chain, and of taking it over.
 
 use crate::{peers::LeaderRequestError, settings::SettingsWriteError};
 use alloy_eips::BlockNumHash;
@@ -34,4 +34,24 @@ pub(crate) enum OnlineChainTakeOverError {
     /// The leader's failure, which members exchange as text.
     #[error("{0}")]
     RefusedByLeader(String),
+}
+
+/// The reason why a member cannot start with its options for following a chain.
+#[derive(Debug, thiserror::Error)]
+pub enum FollowStartError {
+    /// A URL of `--follow` serves another chain.
+    #[error("the upstream is on a different chain: {0}. Check --follow and the genesis file")]
+    UpstreamChainMismatch(String),
+    /// The genesis file has a new transition that cannot be added to the stored chain.
+    #[error(
+        "cannot add the genesis file's `config.transitions` entry for block {block}: new entries are accepted only while \
+         following another chain, and must begin after the head (block {head}). Start with the earlier file, or without \
+         --genesis"
+    )]
+    InvalidGenesisTransition {
+        /// The block number at which the transition takes effect.
+        block: u64,
+        /// The height of the head.
+        head: u64,
+    },
 }

@@ -7,8 +7,8 @@ use super::{
     upstream_head_watcher::{RETRY_AFTER_MAX, UpstreamSource},
 };
 use crate::{
+    chain_error::ChainError,
     engine::{EngineApiTask, FetchedUpstreamBlock, UpstreamBlockRejection},
-    error::NodeError,
     settings::SettingsWriteError,
 };
 use alloy_eips::BlockNumHash;
@@ -237,7 +237,7 @@ impl<'a> UpstreamBlockImporter<'a> {
         &self,
         parent: BlockNumHash,
         blocks: &[FetchedUpstreamBlock],
-    ) -> Result<(PayloadBranch, Option<BlockFetchStopReason>), NodeError> {
+    ) -> Result<(PayloadBranch, Option<BlockFetchStopReason>), ChainError> {
         let mut branch = PayloadBranch {
             committed_ancestor: (parent.number, parent.hash),
             payloads: Vec::new(),

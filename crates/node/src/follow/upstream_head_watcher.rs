@@ -1,7 +1,7 @@
 //! The URLs of the upstream, and the task that watches the head of each.
 
 use super::{local_chain_view::has_instant_finality, options::FollowChainOptions};
-use crate::{chain::ReplicatedChain, clock::Stopwatch, error::NodeError};
+use crate::{chain::ReplicatedChain, clock::Stopwatch, follow::error::FollowStartError};
 use alloy_consensus::Header;
 use alloy_eips::{BlockNumHash, BlockNumberOrTag};
 use alloy_primitives::{B256, Bytes, U64, U256};
@@ -131,7 +131,7 @@ impl UpstreamSources {
         options: &FollowChainOptions,
         kind: MemberChainKind,
         chain: &ReplicatedChain,
-    ) -> Result<Self, NodeError> {
+    ) -> Result<Self, FollowStartError> {
         let store = &chain.store;
         let settings = store.settings();
         let head = store.head();
@@ -143,7 +143,7 @@ impl UpstreamSources {
         if let Some(refused) =
             added.find(|it| !is_following || !it.starts_after_head(settings.spec(), &head))
         {
-            return Err(NodeError::InvalidGenesisTransition {
+            return Err(FollowStartError::InvalidGenesisTransition {
                 block: refused.activation_point().unwrap_or(0),
                 head: head.number,
             });
@@ -169,7 +169,9 @@ impl UpstreamSources {
             .map(|source| timeout(STARTUP_CHECK_TIMEOUT, source.verify_chain_identity()));
         let mut errors = join_all(checks).await.into_iter().flatten().filter_map(Result::err);
         match errors.find(UpstreamError::is_chain_mismatch) {
-            Some(error) => Err(NodeError::UpstreamChainMismatch(describe_upstream_error(&error))),
+            Some(error) => {
+                Err(FollowStartError::UpstreamChainMismatch(describe_upstream_error(&error)))
+            }
             None => Ok(sources),
         }
     }

@@ -1,7 +1,7 @@
 //! The errors of importing blocks.
 
 use super::ChainFileError;
-use crate::NodeError;
+use crate::chain_error::ChainError;
 use alloy_primitives::{B256, U256};
 use blockraft_execution::ExecutionError;
 use blockraft_primitives::{GenesisError, StateReadError};
@@ -99,7 +99,7 @@ pub enum BlockImportError {
     Storage(#[from] StorageError),
     /// A state trie operation failed.
     #[error(transparent)]
-    Trie(#[from] Box<NodeError>),
+    Trie(#[from] Box<ChainError>),
     /// A thread could not be started.
     #[error(
         "cannot start a thread (check the free memory and the process limit, `ulimit -u`): {0}"

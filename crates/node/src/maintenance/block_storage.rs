@@ -5,8 +5,8 @@
 //! else depends on it.
 
 use crate::{
+    chain_error::ChainError,
     clock::Stopwatch,
-    error::NodeError,
     peers::{MalformedMessageError, PeerClient, PeerMessageKind, TypedPeerRequest, wire_messages},
 };
 use blockraft_primitives::{
@@ -149,7 +149,7 @@ impl BlockMaintenanceTask {
         }
     }
 
-    async fn scrub_round(&self) -> Result<(), NodeError> {
+    async fn scrub_round(&self) -> Result<(), ChainError> {
         let mut position = Some(BlockScrubCursor::default());
         while let Some(mut cursor) = position {
             let step = self.with_store_blocking(move |store| {
@@ -303,10 +303,10 @@ impl BlockMaintenanceTask {
     async fn with_store_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Store) -> Result<T, StorageError> + Send + 'static,
-    ) -> Result<T, NodeError> {
+    ) -> Result<T, ChainError> {
         let store = self.store.clone();
         let result = self.spawner.tasks.spawn_blocking(move || work(&store)).await;
-        Ok(result.map_err(|_| NodeError::TaskEnded("block maintenance task"))??)
+        Ok(result.map_err(|_| ChainError::TaskEnded("block maintenance task"))??)
     }
 }
 

@@ -11,8 +11,8 @@ mod pacing;
 
 use crate::{
     chain::ReplicatedChain,
+    chain_error::ChainError,
     clock::Stopwatch,
-    error::NodeError,
     health::readiness_faults::{ActiveReadinessFaults, ReadinessFault},
 };
 use alloy_primitives::B256;
@@ -68,7 +68,7 @@ pub(crate) struct StateScrubTask {
     /// The member's faults, to which any damage is reported.
     pub(crate) faults: ActiveReadinessFaults,
     /// Sends the fatal error that stops the node.
-    pub(crate) fatal_error_sender: oneshot::Sender<NodeError>,
+    pub(crate) fatal_error_sender: oneshot::Sender<String>,
 }
 
 /// The block and the expected subtrie roots of one pass over all partitions.
@@ -91,14 +91,14 @@ struct ScrubTargetBlock {
 struct ScrubStepResult {
     intact_count: u8,
     /// The damage or the error at the partition after the intact ones, if the step ended there.
-    damage: Result<Option<String>, NodeError>,
+    damage: Result<Option<String>, ChainError>,
     /// The time of work since the last pause.
     elapsed: Duration,
 }
 
 impl StateScrubRound {
     /// Starts a pass over the whole state by recording the trie's current block and subtrie roots.
-    fn start(chain: &ReplicatedChain) -> Result<Self, NodeError> {
+    fn start(chain: &ReplicatedChain) -> Result<Self, ChainError> {
         let unwind_count = chain.store.unwind_count();
         let (number, hash, subtrie_roots) = chain.trie.subtrie_roots()?;
         Ok(Self { block: ScrubTargetBlock { number, hash, unwind_count }, subtrie_roots })
@@ -139,7 +139,7 @@ impl StateScrubRound {
 impl ScrubTargetBlock {
     /// Returns whether the block is in the chain and was never unwound. A block that was unwound
     /// and applied again may not be on disk yet.
-    fn has_stayed_canonical(&self, store: &Store) -> Result<bool, NodeError> {
+    fn has_stayed_canonical(&self, store: &Store) -> Result<bool, ChainError> {
         let is_canonical = store.header(self.number)?.is_some_and(|now| now.hash() == self.hash);
         Ok(is_canonical
             && store
@@ -173,7 +173,7 @@ impl StateScrubTask {
             match checked {
                 Ok(None) => {}
                 Ok(Some(damage)) => return self.report_damage(damage).await,
-                Err(NodeError::State(
+                Err(ChainError::State(
                     StateReadError::Pruned { .. } | StateReadError::UnknownBlock(_),
                 )) => {
                     tracing::debug!(
@@ -196,7 +196,7 @@ impl StateScrubTask {
     /// Returns a round whose block is on disk, and the guard that keeps it for the first step.
     async fn start_round(
         &self,
-    ) -> Result<Option<(StateScrubRound, Option<HistoryRetentionGuard>)>, NodeError> {
+    ) -> Result<Option<(StateScrubRound, Option<HistoryRetentionGuard>)>, ChainError> {
         let chain = self.chain.clone();
         let start = move || {
             let hold = pacing::hold_short_history(&chain.store);
@@ -206,7 +206,7 @@ impl StateScrubTask {
         };
         let started = self.spawner.tasks.spawn_blocking(start).await;
         let (round, hold) = started
-            .unwrap_or(Err(NodeError::TaskEnded("scrub task that records partition roots")))?;
+            .unwrap_or(Err(ChainError::TaskEnded("scrub task that records partition roots")))?;
         for _ in 0..PERSIST_POLL_COUNT_MAX {
             if self.chain.store.persisted_head_number() >= round.block.number {
                 return Ok(Some((round, hold)));
@@ -223,7 +223,7 @@ impl StateScrubTask {
         round: Arc<StateScrubRound>,
         mut first_step_hold: Option<HistoryRetentionGuard>,
         next_partition: &mut u8,
-    ) -> Result<Option<String>, NodeError> {
+    ) -> Result<Option<String>, ChainError> {
         loop {
             let chain = self.chain.clone();
             let round = round.clone();
@@ -242,7 +242,7 @@ impl StateScrubTask {
             let read = self.spawner.tasks.spawn_blocking(reading).await;
             drop(first_step_hold.take());
             let (ScrubStepResult { intact_count, damage, elapsed }, has_delayed_pruning) =
-                read.unwrap_or(Err(NodeError::TaskEnded("state scrub task")))?;
+                read.unwrap_or(Err(ChainError::TaskEnded("state scrub task")))?;
             *next_partition = first.wrapping_add(intact_count);
             metrics::gauge!("blockraft_scrub_partitions")
                 .set(f64::from(first) + f64::from(intact_count));
@@ -293,7 +293,7 @@ impl StateScrubTask {
         // If the status channel is closed, the node is already stopping.
         if status.wait_for(is_irreplaceable).await.is_ok() {
             // If the receiver is gone, the node is already stopping.
-            let _ = self.fatal_error_sender.send(NodeError::StateDamaged(damage));
+            let _ = self.fatal_error_sender.send(damage);
         }
     }
 }
@@ -306,7 +306,7 @@ fn verify_partition(
     block: ScrubTargetBlock,
     expected: &SubtrieRoot,
     pacer: Arc<ScrubPacer>,
-) -> Result<Option<String>, NodeError> {
+) -> Result<Option<String>, ChainError> {
     let store = &chain.store;
     let root = chain.trie.partition_root_from_flat_state(
         prefix,
@@ -322,8 +322,8 @@ fn verify_partition(
             return Ok(None);
         }
         Ok(_) => format!("its hash does not match the state root of block {}", block.number),
-        Err(NodeError::State(error @ StateReadError::Corrupt { .. })) => error.to_string(),
-        Err(NodeError::Trie(error @ TrieError::LeafOutOfOrder { .. })) => error.to_string(),
+        Err(ChainError::State(error @ StateReadError::Corrupt { .. })) => error.to_string(),
+        Err(ChainError::Trie(error @ TrieError::LeafOutOfOrder { .. })) => error.to_string(),
         Err(error) => return Err(error),
     };
     if let Err(error) = chain.trie.invalidate_partition_marker(prefix) {
@@ -387,7 +387,7 @@ mod tests {
             round.step(&world.chain, 0, Duration::ZERO, &Arc::new(pacer)).damage
         };
         assert!(matches!(step(true), Ok(None)));
-        assert!(matches!(step(false), Err(NodeError::State(StateReadError::UnknownBlock(0)))));
+        assert!(matches!(step(false), Err(ChainError::State(StateReadError::UnknownBlock(0)))));
     }
 
     #[test]
@@ -416,7 +416,7 @@ mod tests {
         });
         for (prefix, root) in (0..=u8::MAX).zip(&subtrie_roots) {
             let checked = verify_partition(chain, prefix, block, root, unpaced(chain));
-            assert!(matches!(checked, Err(NodeError::State(StateReadError::UnknownBlock(1)))));
+            assert!(matches!(checked, Err(ChainError::State(StateReadError::UnknownBlock(1)))));
         }
     }
 

@@ -3,9 +3,9 @@
 //! cluster adds it ([`crate::membership::reconcile`]).
 
 use crate::{
-    error::NodeError,
     health::readiness_faults::{ActiveReadinessFaults, ReadinessFault},
     membership::discovery_handshake::PeerAddressAnnouncer,
+    membership::error::MemberStartError,
 };
 use alloy_primitives::B256;
 use blockraft_membership::{
@@ -36,24 +36,27 @@ const BOOTSTRAP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const FORMER_CLUSTER_LISTEN_PERIOD: Duration = Duration::from_secs(3);
 
 /// Assigns a fresh random Raft id to a member whose log is new.
-pub(crate) fn assign_new_raft_id(store: &mut Store) -> Result<(), NodeError> {
+pub(crate) fn assign_new_raft_id(store: &mut Store) -> Result<(), MemberStartError> {
     let id = random_raft_id(node_number_from_raft_id(store.identity().node_id))?;
     Ok(store.set_node_id(id)?)
 }
 
 /// Returns a fresh random Raft id for the member with this number.
-pub(crate) fn random_raft_id(number: u64) -> Result<NodeId, NodeError> {
+pub(crate) fn random_raft_id(number: u64) -> Result<NodeId, MemberStartError> {
     let random = u64::from_be_bytes(*B256::random().last_chunk().expect("it has 32 bytes"));
-    generate_raft_id(number, random).ok_or(NodeError::NodeIdTooLarge(number))
+    generate_raft_id(number, random).ok_or(MemberStartError::NodeIdTooLarge(number))
 }
 
 /// Gives the member a new Raft id if its log is new or has lost entries, so that it votes only
 /// after it has caught up.
 ///
 /// # Errors
-/// [`NodeError::RaftLogLost`] for the only voter, which has no source for lost entries. Its
+/// [`MemberStartError::RaftLogLost`] for the only voter, which has no source for lost entries. Its
 /// directory stays as it is.
-pub(crate) fn renew_raft_id_if_needed(store: &mut Store, datadir: &Path) -> Result<(), NodeError> {
+pub(crate) fn renew_raft_id_if_needed(
+    store: &mut Store,
+    datadir: &Path,
+) -> Result<(), MemberStartError> {
     let log = store.raft_log();
     let applied = store.applied_position();
     let id = store.identity().node_id;
@@ -64,7 +67,7 @@ pub(crate) fn renew_raft_id_if_needed(store: &mut Store, datadir: &Path) -> Resu
             _ => datadir.join("log"),
         };
         if summarize_member_log(&log, &applied)?.voters.iter().eq([&id]) {
-            return Err(NodeError::RaftLogLost {
+            return Err(MemberStartError::RaftLogLost {
                 datadir: datadir.to_owned(),
                 path,
                 applied: index,
@@ -88,7 +91,7 @@ pub(crate) fn renew_raft_id_if_needed(store: &mut Store, datadir: &Path) -> Resu
 pub(crate) fn check_configured_members(
     configured: &BTreeMap<u64, MemberAddresses>,
     store: &Store,
-) -> Result<(), NodeError> {
+) -> Result<(), MemberStartError> {
     let log = store.raft_log();
     let applied = store.applied_position();
     let is_known = |ids: &BTreeSet<NodeId>| {
@@ -106,7 +109,7 @@ pub(crate) fn check_configured_members(
         return Ok(());
     }
     let members = summarize_member_log(&log, &applied)?.cluster_members;
-    let error = NodeError::MembersMismatch {
+    let error = MemberStartError::MembersMismatch {
         configured: format_members(configured.iter().map(|(number, member)| (*number, member))),
         logged: format_members(
             members.iter().map(|(id, member)| (node_number_from_raft_id(*id), member)),
@@ -121,7 +124,7 @@ pub(crate) fn check_configured_members(
 }
 
 /// Returns whether a directory has no log yet, or a log with only one member.
-pub fn is_new_or_single_member(store: &Store) -> Result<bool, NodeError> {
+pub fn is_new_or_single_member(store: &Store) -> Result<bool, MemberStartError> {
     let log = store.raft_log();
     Ok(log.bounds()?.last.is_none()
         || summarize_member_log(&log, &store.applied_position())?.cluster_members.len() <= 1)

@@ -2,7 +2,7 @@
 //! [`PeerAddressHistory`].
 
 use super::raft_options::RaftOptions;
-use crate::{blocking_task::run_blocking_task, error::NodeError};
+use crate::{blocking_task::run_blocking_task, chain_error::ChainError};
 use blockraft_membership::{PeerAddressHistory, PeerDialPolicy, StartupAddresses};
 use blockraft_primitives::{AppliedLogPosition, NodeId, node_number_from_raft_id};
 use blockraft_raft::{
@@ -112,7 +112,7 @@ impl RelocationTracker {
         &self,
         store: &Store,
         status: RaftStatus,
-    ) -> Result<Self, NodeError> {
+    ) -> Result<Self, ChainError> {
         let mut updated = self.clone();
         updated.policy.observe_memberships(
             &status.members.into_iter().map(|member| member.addresses.raft_addr).collect(),

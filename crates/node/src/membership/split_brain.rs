@@ -8,8 +8,8 @@
 
 use super::discovery_handshake::PeerAddressAnnouncer;
 use crate::{
-    error::NodeError,
     health::readiness_faults::{ActiveReadinessFaults, ReadinessFault},
+    membership::error::ChainAbandoned,
 };
 use blockraft_membership::{
     ClientActivityCounters, ClusterUsageByClients, NodeDiscoveryInfo, SplitBrainResolver,
@@ -55,7 +55,7 @@ impl SplitBrainDetector {
     }
 
     /// Completes with the error that makes the node join the other cluster.
-    pub(crate) async fn run(mut self) -> NodeError {
+    pub(crate) async fn run(mut self) -> ChainAbandoned {
         let mut interval = SPLIT_BRAIN_SEARCH_INTERVAL_MIN;
         let mut member = SplitBrainResolver::default();
         let peer_number = loop {
@@ -101,7 +101,7 @@ impl SplitBrainDetector {
         responses.into_iter().flatten().chain(visitor).collect()
     }
 
-    async fn abandon_chain_for(mut self, rival: u64) -> NodeError {
+    async fn abandon_chain_for(mut self, rival: u64) -> ChainAbandoned {
         let diagnosis = format!(
             "this node was restored or lost its Raft log, and its chain is separate from that of \
              its cluster, to which node {rival} belongs"
@@ -126,10 +126,10 @@ impl SplitBrainDetector {
                 tracing::warn!(
                     "{diagnosis}: no client has used the local chain, so it is given up and this node rejoins the cluster"
                 );
-                NodeError::SplitBrain { unused_at }
+                ChainAbandoned::SplitBrain { unused_at }
             }
             None => {
-                let advice = format!("{diagnosis}: {}", NodeError::REJOIN_HINT);
+                let advice = format!("{diagnosis}: {}", ChainAbandoned::REJOIN_HINT);
                 tracing::error!("{advice}");
                 self.faults.set(ReadinessFault::SplitBrain, Some(advice));
                 std::future::pending().await

@@ -2,10 +2,10 @@
 //! reads.
 
 use super::pool_lock_timing;
-use crate::{clock, error::NodeError};
+use crate::clock;
 use blockraft_execution::CodeCache;
 use blockraft_storage::Store;
-use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use metrics_process::collector::{Metrics, collect};
 use std::{sync::OnceLock, time::Duration};
 
@@ -141,13 +141,14 @@ process_virtual_memory_bytes Virtual memory size in bytes.";
 static PROMETHEUS_HANDLE: OnceLock<PrometheusHandle> = OnceLock::new();
 
 /// Installs the metrics registry, once per process; nodes of one process (tests) share it.
-pub(crate) fn install_metrics_recorder() -> Result<PrometheusHandle, NodeError> {
+pub(crate) fn install_metrics_recorder() -> Result<PrometheusHandle, BuildError> {
     if let Some(handle) = PROMETHEUS_HANDLE.get() {
         return Ok(handle.clone());
     }
-    let builder = PrometheusBuilder::new()
-        .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &HISTOGRAM_BUCKETS_SECONDS)
-        .map_err(|error| NodeError::MetricsSetup(error.to_string()))?;
+    let builder = PrometheusBuilder::new().set_buckets_for_metric(
+        Matcher::Suffix("_seconds".to_owned()),
+        &HISTOGRAM_BUCKETS_SECONDS,
+    )?;
     let recorder = builder.build_recorder();
     let handle = recorder.handle();
     metrics::with_local_recorder(&recorder, register_deprecated_metrics);

@@ -6,7 +6,7 @@ use super::{
     read_raft_log_summary, repair_state, repair_state_by_reexecution, repair_state_from_peer,
     scrub_state,
 };
-use crate::{NodeServicesConfig, blocking_task::run_blocking_task, error::NodeError};
+use crate::{NodeServicesConfig, blocking_task::run_blocking_task, offline::OfflineError};
 use blockraft_membership::PeerAddressHistory;
 use blockraft_primitives::node_number_from_raft_id;
 use blockraft_storage::{MarkerFile, StorageError, state_transfer};
@@ -22,7 +22,9 @@ const LOCK_RETRIES_MAX: usize = 200;
 ///
 /// # Errors
 /// Neither this directory nor any other member has the data to rebuild the state.
-pub async fn auto_repair_state(config: NodeServicesConfig) -> Result<StateRepairReport, NodeError> {
+pub async fn auto_repair_state(
+    config: NodeServicesConfig,
+) -> Result<StateRepairReport, OfflineError> {
     let runtime = Handle::current();
     run_blocking_task(move || auto_repair_blocking(&config, &runtime)).await
 }
@@ -30,7 +32,7 @@ pub async fn auto_repair_state(config: NodeServicesConfig) -> Result<StateRepair
 fn auto_repair_blocking(
     config: &NodeServicesConfig,
     runtime: &Handle,
-) -> Result<StateRepairReport, NodeError> {
+) -> Result<StateRepairReport, OfflineError> {
     let mut maintenance = open_for_repair(&config.datadir)?;
     let mut report = scrub_state(&maintenance, &|_| {})?;
     locate_state_damage(&mut maintenance, &mut report)?;
@@ -78,7 +80,7 @@ fn auto_repair_blocking(
     );
     let mut log = progress_logger("re-executing the stored blocks");
     repair_state_by_reexecution(&mut maintenance, &report, &mut log, &|_| {}).map_err(|error| {
-        NodeError::NoRebuildSource(format!(
+        OfflineError::NoRebuildSource(format!(
             "{}; re-executing the stored blocks also failed: {error}",
             problems.join("; ")
         ))
@@ -96,7 +98,7 @@ fn progress_logger(work: &'static str) -> impl FnMut(state_transfer::StateTransf
     }
 }
 
-fn open_for_repair(datadir: &Path) -> Result<MaintenanceStore, NodeError> {
+fn open_for_repair(datadir: &Path) -> Result<MaintenanceStore, OfflineError> {
     let (maintenance, damage) = retry_while_locked(|| {
         MaintenanceStore::open_for_recovery(datadir, StoreOptions::default())
     })?;

@@ -1,12 +1,12 @@
 //! Restores a data directory from a backup, as the first member of a new cluster.
 
 use crate::{
-    NodeError,
     chain::trie,
     membership::{
         bootstrap::assign_new_raft_id,
         split_brain::{advance_mark_if_unused, current_usage_mark},
     },
+    offline::OfflineError,
 };
 use alloy_consensus::Transaction as _;
 use blockraft_membership::ClientActivityCounters;
@@ -105,7 +105,7 @@ pub fn restore_from_backup(
     mut backup: BackupReader,
     member: MemberAddresses,
     progress: &mut dyn FnMut(StateTransferProgress),
-) -> Result<BackupRestoreReport, NodeError> {
+) -> Result<BackupRestoreReport, OfflineError> {
     let has_rules = backup
         .genesis()
         .map(|backup_genesis| ensure_same_chain_rules(backup_genesis, genesis))
@@ -122,14 +122,14 @@ pub fn restore_from_backup(
             if verified.head.1 != store.head().hash()
                 || verified.applied_position != store.applied_position().position
             {
-                return Err(NodeError::DirectoryHasChain(datadir.to_owned()));
+                return Err(OfflineError::DirectoryHasChain(datadir.to_owned()));
             }
             blockraft_storage::sync_dir(datadir)?;
             let blocks = store.first_available_block()?..=store.head_number();
             return Ok(BackupRestoreReport { blocks, was_already_restored: true });
         }
         if store.head().number > 0 || store.raft_log().bounds()?.last.is_some() {
-            return Err(NodeError::DirectoryHasChain(datadir.to_owned()));
+            return Err(OfflineError::DirectoryHasChain(datadir.to_owned()));
         }
     }
     let staging = StagingDataDir::create_for_restore(datadir, genesis, identity, &mut backup)?;

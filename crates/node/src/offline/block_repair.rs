@@ -3,8 +3,8 @@
 use super::{MaintenanceStore, RepairSourcePeer};
 use crate::{
     blocking_task::run_blocking_task,
-    error::NodeError,
     maintenance::block_storage::{FetchBlocksRequest, block_fetch_channel, serve_block_requests},
+    offline::OfflineError,
     peers,
 };
 use blockraft_raft::{PeerTransport, PeerTransportConfig, TaskSpawner, TransportSecurity};
@@ -17,7 +17,7 @@ use blockraft_raft::{PeerTransport, PeerTransportConfig, TaskSpawner, TransportS
 pub async fn repair_stored_blocks(
     maintenance: MaintenanceStore,
     peer: Option<(&RepairSourcePeer, TransportSecurity)>,
-) -> Result<(MaintenanceStore, u64), NodeError> {
+) -> Result<(MaintenanceStore, u64), OfflineError> {
     let spawner = TaskSpawner::default();
     let _stop = spawner.shutdown.clone().drop_guard();
     let mut member = None;
@@ -25,7 +25,7 @@ pub async fn repair_stored_blocks(
         let config = PeerTransportConfig { security, ..PeerTransportConfig::default() };
         let transport = PeerTransport::new(*maintenance.identity(), config, spawner);
         let id = transport.identify_node_at(&peer.address).await.map_err(|error| {
-            NodeError::NoRebuildSource(format!("node {} at {}: {error}", peer.id, peer.address))
+            OfflineError::NoRebuildSource(format!("node {} at {}: {error}", peer.id, peer.address))
         })?;
         transport.set_address(id, &peer.address);
         member = Some((transport, id));

@@ -1,7 +1,7 @@
 //! Disaster recovery from a surviving member of a cluster that has permanently lost its majority.
 
 use super::MaintenanceStore;
-use crate::NodeError;
+use crate::offline::OfflineError;
 use alloy_primitives::B256;
 use blockraft_primitives::{NodeId, RaftLogPosition, node_number_from_raft_id};
 use blockraft_raft::{
@@ -16,7 +16,7 @@ pub use blockraft_raft::MemberRaftLogSummary;
 /// Reads the last entry and the membership from the log of a stopped member.
 pub fn read_raft_log_summary(
     maintenance: &MaintenanceStore,
-) -> Result<MemberRaftLogSummary, NodeError> {
+) -> Result<MemberRaftLogSummary, OfflineError> {
     Ok(blockraft_raft::summarize_member_log(
         maintenance.raft_log(),
         maintenance.applied_position(),
@@ -90,7 +90,7 @@ impl ClusterRecovery {
         self,
         datadir: &Path,
         maintenance: &MaintenanceStore,
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), OfflineError> {
         let completion = self.completion_record(maintenance, &read_raft_log_summary(maintenance)?);
         Ok(MarkerFile::CommandIntent.write(datadir, &completion)?)
     }
@@ -112,7 +112,7 @@ impl ClusterRecovery {
         datadir: &Path,
         maintenance: &mut MaintenanceStore,
         survivor: &MemberRaftLogSummary,
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), OfflineError> {
         if self.interrupted_stage(datadir, maintenance, survivor)
             == Some(ClusterRecoveryStage::MembershipAppended)
             && !member_has_lost_raft_log(maintenance, survivor)?
@@ -163,7 +163,7 @@ impl ClusterRecovery {
 pub fn member_has_lost_raft_log(
     maintenance: &MaintenanceStore,
     survivor: &MemberRaftLogSummary,
-) -> Result<bool, NodeError> {
+) -> Result<bool, OfflineError> {
     let id = maintenance.identity().node_id;
     let is_former_id = |voter: &u64| {
         *voter != id && node_number_from_raft_id(*voter) == node_number_from_raft_id(id)
@@ -176,7 +176,7 @@ pub fn member_has_lost_raft_log(
 fn local_member(
     maintenance: &MaintenanceStore,
     survivor: &MemberRaftLogSummary,
-) -> Result<MemberAddresses, NodeError> {
+) -> Result<MemberAddresses, OfflineError> {
     let id = maintenance.identity().node_id;
     let earlier = survivor
         .cluster_members

@@ -3,7 +3,7 @@
 //! Each member gets the same state and the same membership entry, already applied. So the cluster
 //! starts with all of its voters, and none knows an address of the cluster that was saved.
 
-use crate::{NodeError, chain::trie, membership::bootstrap::random_raft_id};
+use crate::{chain::trie, membership::bootstrap::random_raft_id, offline::OfflineError};
 use alloy_primitives::B256;
 use blockraft_primitives::{
     AppliedLogPosition, ClusterGenesis, NodeId, StateMachineUpdate, node_number_from_raft_id,
@@ -27,7 +27,10 @@ pub struct RestoredCluster {
 
 impl RestoredCluster {
     /// Draws a Raft id for each of the members, which are given by their numbers.
-    pub fn new(cluster_id: B256, members: Vec<(u64, MemberAddresses)>) -> Result<Self, NodeError> {
+    pub fn new(
+        cluster_id: B256,
+        members: Vec<(u64, MemberAddresses)>,
+    ) -> Result<Self, OfflineError> {
         let mut voters = BTreeMap::new();
         for (number, addresses) in members {
             voters.insert(random_raft_id(number)?, addresses);
@@ -47,7 +50,7 @@ impl RestoredCluster {
         genesis: &ClusterGenesis,
         mut backup: BackupReader,
         progress: &mut dyn FnMut(StateTransferProgress),
-    ) -> Result<(StagingDataDir, AppliedLogPosition), NodeError> {
+    ) -> Result<(StagingDataDir, AppliedLogPosition), OfflineError> {
         let node_id = self.voters.keys().find(|id| node_number_from_raft_id(**id) == number);
         let node_id = *node_id.expect("the caller has listed this member");
         let identity = NodeIdentity { cluster_id: self.cluster_id, node_id };
@@ -69,7 +72,7 @@ impl RestoredCluster {
 }
 
 /// Returns the number of machines in the membership of a position.
-pub fn count_members(applied: &AppliedLogPosition) -> Result<usize, NodeError> {
+pub fn count_members(applied: &AppliedLogPosition) -> Result<usize, OfflineError> {
     let ids = applied_cluster_members(applied)?.into_keys();
     Ok(ids.map(node_number_from_raft_id).collect::<BTreeSet<_>>().len())
 }

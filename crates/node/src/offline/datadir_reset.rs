@@ -2,7 +2,8 @@
 
 use super::auto_repair::retry_while_locked;
 use crate::{
-    NodeError, blocking_task::run_blocking_task, membership::split_brain::advance_mark_if_unused,
+    blocking_task::run_blocking_task, membership::split_brain::advance_mark_if_unused,
+    offline::OfflineError,
 };
 use blockraft_membership::ClientActivityCounters;
 use blockraft_storage::Store;
@@ -14,7 +15,7 @@ use std::path::Path;
 pub async fn reset_to_genesis(
     datadir: &Path,
     unused_at: Option<ClientActivityCounters>,
-) -> Result<(), NodeError> {
+) -> Result<(), OfflineError> {
     let datadir = datadir.to_owned();
     run_blocking_task(move || {
         let store = retry_while_locked(|| Store::open(&datadir))?;

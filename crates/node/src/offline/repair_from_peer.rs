@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     compat::unsupported_release,
-    error::NodeError,
+    offline::OfflineError,
     peers::state_download::{self, PeerStateSource},
 };
 use blockraft_primitives::node_number_from_raft_id;
@@ -37,13 +37,13 @@ pub fn repair_state_from_peer(
     runtime: &Handle,
     on_fetch_progress: &mut (dyn FnMut(state_transfer::StateTransferProgress) + Send),
     on_scrub_progress: &(dyn Fn(StateScrubProgress) + Sync),
-) -> Result<StateRepairReport, NodeError> {
+) -> Result<StateRepairReport, OfflineError> {
     let _context = runtime.enter();
     let spawner = TaskSpawner::default();
     let _stop = spawner.shutdown.clone().drop_guard();
     let config = PeerTransportConfig { security, ..PeerTransportConfig::default() };
     let transport = PeerTransport::new(*maintenance.identity(), config, spawner.clone());
-    let failed = |problem: String| NodeError::SnapshotDownloadFailed { peer: peer.id, problem };
+    let failed = |problem: String| OfflineError::SnapshotDownloadFailed { peer: peer.id, problem };
     repair_state_with(maintenance, report, on_scrub_progress, |maintenance, shards| {
         let id = runtime.block_on(transport.identify_node_at(&peer.address));
         let id = id.map_err(|error| failed(error.to_string()))?;

@@ -1,9 +1,11 @@
 //! Turns a retired generation into a backup.
 
 use crate::{
-    NodeError, PersistentForkOptions,
+    PersistentForkOptions,
     chain::{self, ChainOptions, ReplicatedChain, persister::PersistBacklogLimit, trie},
+    chain_error::ChainError,
     development::fork_base::ForkBaseTask,
+    offline::OfflineError,
 };
 use blockraft_primitives::{LogEntry, RaftLogPosition};
 use blockraft_raft::{
@@ -31,7 +33,7 @@ pub struct RetiredGenerationBackup {
     /// position has the most complete chain.
     pub last_entry: RaftLogPosition,
     /// The error that kept the end of the log out of the backup, if there was one.
-    pub log_error: Option<NodeError>,
+    pub log_error: Option<OfflineError>,
 }
 
 /// Writes a backup of the retired generation (a replaced database that was set aside) in `folder`.
@@ -40,7 +42,7 @@ pub fn back_up_retired_generation(
     folder: &Path,
     file: &Path,
     progress: &mut dyn FnMut(StateTransferProgress),
-) -> Result<RetiredGenerationBackup, NodeError> {
+) -> Result<RetiredGenerationBackup, OfflineError> {
     match back_up_in_place(folder, file, progress) {
         Err(error) if error.is_disk_full() => {
             let copy = RetiredGenerationCopy::create(folder, file)?.ok_or(error)?;
@@ -54,7 +56,7 @@ fn back_up_in_place(
     folder: &Path,
     file: &Path,
     progress: &mut dyn FnMut(StateTransferProgress),
-) -> Result<RetiredGenerationBackup, NodeError> {
+) -> Result<RetiredGenerationBackup, OfflineError> {
     let options = StoreOptions { state_history_blocks: u64::MAX, ..StoreOptions::default() };
     let store = Store::open_with_options(folder, options)?;
     let log_error = match apply_remaining_log(&store) {
@@ -73,12 +75,12 @@ fn back_up_in_place(
 /// Applies the entries that the database lacks. The stored commit index lags behind
 /// acknowledgements, so later entries are applied too, up to the first that removes blocks: this
 /// directory may have their only copy.
-fn apply_remaining_log(store: &Store) -> Result<(), NodeError> {
+fn apply_remaining_log(store: &Store) -> Result<(), OfflineError> {
     let log = store.raft_log();
     let mut index = store.applied_index().map_or(0, |index| index + 1);
     let Some(last) = log.bounds()?.last.filter(|last| *last >= index) else { return Ok(()) };
     // The log holds every base value of a fork that its entries read.
-    let base = ForkBaseTask::open(store, PersistentForkOptions::default())?.map(|(base, _)| base);
+    let base = ForkBaseTask::open(store, PersistentForkOptions::default()).map(|(base, _)| base);
     if let Some(base) = &base {
         store.set_fork_base(Arc::new(base.clone()));
     }
@@ -93,16 +95,18 @@ fn apply_remaining_log(store: &Store) -> Result<(), NodeError> {
     while index <= last {
         let records = log.read(index..last + 1, LOG_READ_BYTES_MAX)?;
         if records.first().is_none_or(|first| first.index != index) {
-            return Err(NodeError::UndecodableLogEntry {
+            return Err(ChainError::UndecodableLogEntry {
                 index,
                 source: std::io::ErrorKind::NotFound.into(),
-            });
+            }
+            .into());
         }
         for record in records {
             let entry = CommittedEntry::decode(index, &record.bytes);
-            let entry = entry.map_err(|source| NodeError::UndecodableLogEntry { index, source })?;
+            let entry =
+                entry.map_err(|source| ChainError::UndecodableLogEntry { index, source })?;
             if committed < Some(index) && removes_blocks(&chain, &entry)? {
-                return Err(NodeError::UncommittedUnwind { index });
+                return Err(OfflineError::UncommittedUnwind { index });
             }
             chain.apply_raft_entry(entry)?;
             index += 1;
@@ -114,7 +118,7 @@ fn apply_remaining_log(store: &Store) -> Result<(), NodeError> {
     Ok(())
 }
 
-fn removes_blocks(chain: &ReplicatedChain, entry: &CommittedEntry) -> Result<bool, NodeError> {
+fn removes_blocks(chain: &ReplicatedChain, entry: &CommittedEntry) -> Result<bool, OfflineError> {
     let CommittedEntryPayload::ApplicationData(bytes) = &entry.payload else { return Ok(false) };
     let Ok(decoded) = LogEntry::decode(bytes) else { return Ok(false) };
     Ok(PendingLogEntrySteps::new(chain, entry.position, decoded)?.removes_blocks())

@@ -3,7 +3,7 @@
 use super::{
     DataCorruptionReport, MaintenanceStore, StateScrubProgress, StateScrubReport, scrub_state,
 };
-use crate::error::NodeError;
+use crate::{chain_error::ChainError, offline::OfflineError};
 use alloy_consensus::Header;
 use blockraft_execution::execute_block;
 use blockraft_primitives::{LogEntry, SealedBlock, StateDiff};
@@ -52,7 +52,7 @@ pub struct StateRepairReport {
 pub fn locate_state_damage(
     maintenance: &mut MaintenanceStore,
     report: &mut StateScrubReport,
-) -> Result<(), NodeError> {
+) -> Result<(), OfflineError> {
     if report.root_matches() {
         return Ok(());
     }
@@ -93,7 +93,7 @@ pub fn repair_state(
     report: &StateScrubReport,
     backup: Option<&Path>,
     progress: &(dyn Fn(StateScrubProgress) + Sync),
-) -> Result<StateRepairReport, NodeError> {
+) -> Result<StateRepairReport, OfflineError> {
     repair_state_with(maintenance, report, progress, |maintenance, shards| {
         rebuild_shards(maintenance, shards, backup)
     })
@@ -109,19 +109,29 @@ pub fn repair_state_by_reexecution(
     report: &StateScrubReport,
     on_execute_progress: &mut dyn FnMut(state_transfer::StateTransferProgress),
     on_scrub_progress: &(dyn Fn(StateScrubProgress) + Sync),
-) -> Result<StateRepairReport, NodeError> {
+) -> Result<StateRepairReport, OfflineError> {
     let total = maintenance.head().number;
     repair_state_with(maintenance, report, on_scrub_progress, |maintenance, shards| {
-        maintenance.rebuild_by_execution::<NodeError>(shards, &mut |settings, block, state| {
-            let SealedBlock { header, transactions, ommers, withdrawals, .. } = block;
-            let withdrawals = withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
-            on_execute_progress(state_transfer::StateTransferProgress {
-                done: header.number,
-                total,
-            });
-            Ok(execute_block(settings.spec(), state, header, transactions, ommers, withdrawals)?
+        maintenance.rebuild_by_execution::<OfflineError>(
+            shards,
+            &mut |settings, block, state| {
+                let SealedBlock { header, transactions, ommers, withdrawals, .. } = block;
+                let withdrawals = withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
+                on_execute_progress(state_transfer::StateTransferProgress {
+                    done: header.number,
+                    total,
+                });
+                Ok(execute_block(
+                    settings.spec(),
+                    state,
+                    header,
+                    transactions,
+                    ommers,
+                    withdrawals,
+                )?
                 .diff)
-        })?;
+            },
+        )?;
         Ok(ShardRebuildSource::Blocks)
     })
 }
@@ -132,8 +142,11 @@ pub(super) fn repair_state_with(
     maintenance: &mut MaintenanceStore,
     report: &StateScrubReport,
     progress: &(dyn Fn(StateScrubProgress) + Sync),
-    build_shards: impl FnOnce(&mut MaintenanceStore, &[usize]) -> Result<ShardRebuildSource, NodeError>,
-) -> Result<StateRepairReport, NodeError> {
+    build_shards: impl FnOnce(
+        &mut MaintenanceStore,
+        &[usize],
+    ) -> Result<ShardRebuildSource, OfflineError>,
+) -> Result<StateRepairReport, OfflineError> {
     let damaged: BTreeSet<usize> = report.damage.iter().filter_map(|damage| damage.shard).collect();
     let mut shards: Vec<usize> = damaged.into_iter().collect();
     if shards.is_empty() && !report.root_matches() {
@@ -156,15 +169,16 @@ pub(super) fn repair_state_with(
     {
         let problem = format!("the rebuilt state is damaged as well: {damage}");
         maintenance.discard_rebuilt_shards()?;
-        return Err(NodeError::NoRebuildSource(problem));
+        return Err(OfflineError::NoRebuildSource(problem));
     }
     if !after.root_matches() {
         maintenance.discard_rebuilt_shards()?;
-        return Err(NodeError::StateRootMismatch {
+        return Err(ChainError::StateRootMismatch {
             number: after.block,
             got: after.state_root,
             expected: after.expected_state_root,
-        });
+        }
+        .into());
     }
     maintenance.install_rebuilt_shards()?;
     let report = scrub_state(maintenance, progress)?;
@@ -176,14 +190,14 @@ fn rebuild_shards(
     maintenance: &mut MaintenanceStore,
     shards: &[usize],
     backup: Option<&Path>,
-) -> Result<ShardRebuildSource, NodeError> {
+) -> Result<ShardRebuildSource, OfflineError> {
     let files: Vec<Option<PathBuf>> = match backup {
         Some(file) => vec![Some(file.to_owned())],
         None => maintenance.legacy_snapshot_paths()?.into_iter().map(Some).chain([None]).collect(),
     };
     let mut problems = Vec::new();
     for file in files {
-        let built = maintenance.rebuild_shards(shards, file.as_deref()).map_err(NodeError::from);
+        let built = maintenance.rebuild_shards(shards, file.as_deref()).map_err(OfflineError::from);
         let built = built.and_then(|position| {
             roll_forward_from_log(
                 maintenance,
@@ -199,14 +213,14 @@ fn rebuild_shards(
         }
     }
     maintenance.discard_rebuilt_shards()?;
-    Err(NodeError::NoRebuildSource(problems.join("; ")))
+    Err(OfflineError::NoRebuildSource(problems.join("; ")))
 }
 
 /// Applies the blocks of the log after entry `index` up to the chain's head.
 pub(super) fn roll_forward_from_log(
     maintenance: &MaintenanceStore,
     index: u64,
-) -> Result<(), NodeError> {
+) -> Result<(), OfflineError> {
     let head = maintenance.head().number;
     let Some(mut reached) = maintenance.rebuilt_head_number()? else { return Ok(()) };
     let end = maintenance.applied_position().position.map_or(0, |position| position.index) + 1;
@@ -251,16 +265,16 @@ pub(super) fn roll_forward_from_log(
          a running member with --peer",
         reached + 1
     );
-    Err(NodeError::NoRebuildSource(problem))
+    Err(OfflineError::NoRebuildSource(problem))
 }
 
 /// Returns the header and state diff of each block in a log record, in order.
 fn blocks_in_log_record(
     index: u64,
     record: &bytes::Bytes,
-) -> Result<Vec<(Header, StateDiff)>, NodeError> {
+) -> Result<Vec<(Header, StateDiff)>, OfflineError> {
     let entry = blockraft_raft::decode_application_payload(record)
-        .map_err(|source| NodeError::UndecodableLogEntry { index, source })?;
+        .map_err(|source| ChainError::UndecodableLogEntry { index, source })?;
     let Some(entry) = entry else { return Ok(Vec::new()) };
     Ok(match LogEntry::decode(&entry).map_err(ReplicaError::from)? {
         LogEntry::Block(entry) => vec![(entry.header, Arc::unwrap_or_clone(entry.diff))],

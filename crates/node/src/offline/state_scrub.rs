@@ -2,7 +2,7 @@
 //! compares the root with the header's.
 
 use super::{DataCorruptionReport, MaintenanceStore};
-use crate::error::NodeError;
+use crate::offline::OfflineError;
 use alloy_primitives::B256;
 use blockraft_storage::{PagePrefetcher, StateRecordCounts};
 use blockraft_trie::{StreamingSubtrieHasher, SubtrieRoot, assemble_state_root};
@@ -62,7 +62,7 @@ impl StateScrubReport {
 pub fn scrub_state(
     maintenance: &MaintenanceStore,
     progress: &(dyn Fn(StateScrubProgress) + Sync),
-) -> Result<StateScrubReport, NodeError> {
+) -> Result<StateScrubReport, OfflineError> {
     let done = Mutex::new(StateScrubProgress::default());
     let prefetcher = PagePrefetcher::for_bulk_scan();
     let scan = |prefix: u8| {

@@ -33,6 +33,7 @@ use crate::{
         execution_audit::audit_blocks,
         state_scrub::{StateScrubTask, StateScrubThrottle},
     },
+    membership::error::ChainAbandoned,
     membership::{
         bootstrap::ClusterBootstrapTask,
         discovery_handshake::PeerAddressAnnouncer,
@@ -83,8 +84,9 @@ pub(super) struct NodeTaskHandles {
     pub(super) cluster: watch::Receiver<ClusterStatus>,
     pub(super) reporter: Arc<ClusterReporter>,
     pub(super) producer: BlockProducerHandle,
-    pub(super) scrub_failure: oneshot::Receiver<NodeError>,
-    pub(super) divergence_failure: oneshot::Receiver<NodeError>,
+    /// Receives the description of damage that stops the node.
+    pub(super) scrub_failure: oneshot::Receiver<String>,
+    pub(super) divergence_failure: oneshot::Receiver<ChainAbandoned>,
     /// The service that executes the commands of test methods; `None` unless this is a development
     /// chain.
     pub(super) development: Option<DevCommandService>,
@@ -321,7 +323,7 @@ impl TaskLauncher<'_> {
     fn start_divergence_detection(
         &self,
         split_brain: SplitBrainDetector,
-    ) -> oneshot::Receiver<NodeError> {
+    ) -> oneshot::Receiver<ChainAbandoned> {
         let outvoted = MinorityChainShutdownTask {
             chain: self.chain.clone(),
             monitor: self.monitor.clone(),
@@ -519,7 +521,7 @@ impl TaskLauncher<'_> {
     }
 
     /// Starts the task that checks the state on disk.
-    fn start_scrub(&self) -> oneshot::Receiver<NodeError> {
+    fn start_scrub(&self) -> oneshot::Receiver<String> {
         let (fatal_error_sender, scrub_failed) = oneshot::channel();
         let scrub = StateScrubTask {
             chain: self.chain.clone(),

@@ -61,7 +61,7 @@ impl RaftService {
             let config = config.clone();
             let log = chain.store.raft_log();
             let load = move || {
-                Ok(RelocationTracker::load(
+                Ok::<_, NodeError>(RelocationTracker::load(
                     &config.raft,
                     &config.datadir,
                     identity.node_id,

@@ -4,8 +4,8 @@ use super::background_tasks::NodeTaskHandles;
 use crate::{
     admin::cluster_report::ClusterReporter,
     chain::{BlockBuilder, ReplicatedChain},
+    chain_error::ChainError,
     development::DevCommandService,
-    error::NodeError,
     follow::FollowService,
     peers::{LeaderRequestError, PeerClient},
     replay::BlockReplayService,
@@ -351,9 +351,9 @@ impl DevelopmentBackend for DevelopmentRpcBackend {
     }
 }
 
-fn into_proof_error(error: NodeError) -> ProofError {
+fn into_proof_error(error: ChainError) -> ProofError {
     ProofError::State(match error {
-        NodeError::State(error) => error,
+        ChainError::State(error) => error,
         other => StateReadError::Database(other.to_string()),
     })
 }

@@ -6,6 +6,7 @@ use crate::{
     chain::{
         self, BlockBuilder, ChainOptions, ReplicatedChain, persister::PersistenceService, trie,
     },
+    chain_error::ChainError,
     development::fork_base::ForkBaseTask,
     error::NodeError,
     membership::bootstrap::{check_configured_members, renew_raft_id_if_needed},
@@ -25,7 +26,7 @@ const DATADIR_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between attempts to lock the data directory.
 const DATADIR_LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-const OPEN_TASK_ENDED_ERROR: NodeError = NodeError::TaskEnded("database opening task");
+const OPEN_TASK_ENDED_ERROR: NodeError = NodeError::task_ended("database opening task");
 
 /// Opens store and chain on a worker thread: rebuilding the trie takes a while.
 pub(super) async fn open_storage(
@@ -88,8 +89,11 @@ pub(super) async fn open_storage(
         let (base, maintenance) =
             match config.development.as_ref().and_then(|development| development.fork_base.clone()) {
                 Some(temporary) => (Some(temporary), None),
-                None => ForkBaseTask::open(&store, config.fork.clone())?.unzip(),
+                None => ForkBaseTask::open(&store, config.fork.clone()).unzip(),
             };
+        if base.is_none() && config.fork.upstream.is_some() {
+            return Err(NodeError::NotAFork);
+        }
         if let Some(base) = &base {
             store.set_fork_base(Arc::new(base.clone()));
         }
@@ -182,16 +186,16 @@ impl BlockPersistenceHandle {
                         "failed to persist the state, so the node is shutting down; check the disk before restarting it"
                     );
                     // A node that is stopping does not listen any more.
-                    let _ = failure.send(error);
+                    let _ = failure.send(error.into());
                 }
             })
-            .map_err(NodeError::ThreadSpawn)?;
+            .map_err(ChainError::ThreadSpawn)?;
         Ok(Self { persistence, thread, failure_receiver })
     }
 
     /// Completes when the thread has ended, with the reason.
     pub(super) async fn wait_for_failure(&mut self) -> NodeError {
-        (&mut self.failure_receiver).await.unwrap_or(NodeError::TaskEnded("persister thread"))
+        (&mut self.failure_receiver).await.unwrap_or(NodeError::task_ended("persister thread"))
     }
 
     /// Persists the remaining blocks, and waits for the thread to exit.

@@ -3,13 +3,13 @@
 
 use crate::{
     chain::ReplicatedChain,
-    error::NodeError,
     health::{
         chain_comparison::oldest_compared_block,
         diverged_chain_removal,
         peer_monitor::PeerMonitor,
         readiness_faults::{ActiveReadinessFaults, ReadinessFault},
     },
+    membership::error::ChainAbandoned,
     membership::split_brain::is_cluster_built_chain,
 };
 use alloy_eips::Encodable2718;
@@ -32,7 +32,7 @@ pub(crate) struct MinorityChainShutdownTask {
 impl MinorityChainShutdownTask {
     /// Completes with the error that stops the node. An imported chain is never abandoned, because
     /// it may be the only copy.
-    pub(crate) async fn run(self) -> NodeError {
+    pub(crate) async fn run(self) -> ChainAbandoned {
         let leader = self.wait_until_outvoted().await;
         let common = self.monitor.last_common_block(leader, &self.chain.store).await;
         let from = common.unwrap_or_else(|| oldest_compared_block(&self.chain.store)) + 1;
@@ -44,7 +44,8 @@ impl MinorityChainShutdownTask {
             Ok(Err(error)) => format!("not saved: {error}"),
             Err(error) => format!("not saved: {error}"),
         };
-        let error = NodeError::MinorityChain { leader: node_number_from_raft_id(leader), from };
+        let error =
+            ChainAbandoned::MinorityChain { leader: node_number_from_raft_id(leader), from };
         tracing::error!(
             evidence,
             "the local chain has diverged from that of a majority of the members: {error}"
@@ -52,8 +53,10 @@ impl MinorityChainShutdownTask {
         if is_cluster_built_chain(&self.chain.store) {
             return error;
         }
-        self.faults
-            .set(ReadinessFault::SplitBrain, Some(format!("{error}: {}", NodeError::REJOIN_HINT)));
+        self.faults.set(
+            ReadinessFault::SplitBrain,
+            Some(format!("{error}: {}", ChainAbandoned::REJOIN_HINT)),
+        );
         std::future::pending().await
     }
 

@@ -10,7 +10,7 @@ use crate::{
         raft_state_machine::{ChainRaftApplication, VerifiedReplacementState},
         trie,
     },
-    error::NodeError,
+    chain_error::ChainError,
     health::{
         diverged_chain_removal::retirement_blocked_message,
         peer_monitor::PeerMonitor,
@@ -92,7 +92,7 @@ impl StateTransferTask {
         }
     }
 
-    async fn run_transfers(&self, mut cluster: watch::Receiver<ClusterStatus>) -> NodeError {
+    async fn run_transfers(&self, mut cluster: watch::Receiver<ClusterStatus>) -> ChainError {
         loop {
             let is_ready = async {
                 cluster.wait_for(|status| status.unready_reasons().is_empty()).await.is_ok()
@@ -223,13 +223,13 @@ impl StateTransferTask {
     async fn pull_until_installed(
         &self,
         session: &Arc<StateTransferSession>,
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), ChainError> {
         while self.is_needed() {
             let donors = self.fetch_donor_summaries().await;
             let shared = session.clone();
             let attempt =
                 self.run_blocking(move |task| task.attempt_transfer(&donors, &shared)).await?;
-            let is_full = attempt.as_ref().is_err_and(NodeError::is_disk_full);
+            let is_full = attempt.as_ref().is_err_and(ChainError::is_disk_full);
             session.attempts.lock().is_disk_full = is_full;
             match attempt {
                 Ok(state) => {
@@ -255,7 +255,7 @@ impl StateTransferTask {
 
     /// Installs pulled state with the leader's next snapshot offer, or in place of skipped entries.
     /// Returns `false` if it was dropped.
-    async fn install(&self, state: VerifiedReplacementState) -> Result<bool, NodeError> {
+    async fn install(&self, state: VerifiedReplacementState) -> Result<bool, ChainError> {
         let applied_position = state.staged.store().applied_position();
         while !self.transfer.is_needed() {
             let Some(skipped) = self.application.skipped_entries.skipped_range() else {
@@ -285,7 +285,7 @@ impl StateTransferTask {
     async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> T + Send + 'static,
-    ) -> Result<T, NodeError> {
+    ) -> Result<T, ChainError> {
         const NAME: &str = "state transfer task";
         let task = self.clone();
         let guard = self.spawner.panic_guard(NAME);
@@ -293,7 +293,7 @@ impl StateTransferTask {
             let _guard = guard;
             work(&task)
         });
-        handle.await.map_err(|_| NodeError::TaskEnded(NAME))
+        handle.await.map_err(|_| ChainError::TaskEnded(NAME))
     }
 
     /// Pulls and verifies the state, and waits until it may replace this member's. Blocking.
@@ -301,16 +301,16 @@ impl StateTransferTask {
         &self,
         donors: &[(NodeId, DonorChainSummary)],
         session: &StateTransferSession,
-    ) -> Result<VerifiedReplacementState, NodeError> {
+    ) -> Result<VerifiedReplacementState, ChainError> {
         let (donor, staged) = match self.download(donors, session) {
             Ok(pulled) => pulled,
-            Err(error @ NodeError::StateTransfer(StateTransferError::Unavailable(_))) => {
+            Err(error @ ChainError::StateTransfer(StateTransferError::Unavailable(_))) => {
                 return Err(error);
             }
             Err(error) if error.is_disk_full() => return Err(error),
             Err(error) => {
                 let is_corrupt =
-                    !matches!(error, NodeError::StateTransfer(StateTransferError::Diverged(_)));
+                    !matches!(error, ChainError::StateTransfer(StateTransferError::Diverged(_)));
                 session.attempts.lock().corrupt_count += u32::from(is_corrupt);
                 self.store().discard_download()?;
                 return Err(error);
@@ -337,7 +337,7 @@ impl StateTransferTask {
         &self,
         state: &VerifiedReplacementState,
         session: &StateTransferSession,
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), ChainError> {
         while self.is_needed()
             && self.store().applied_index() < state.staged.store().applied_index()
             && let Some(cause) = state.retirement_cause(self.store())?
@@ -364,7 +364,7 @@ impl StateTransferTask {
         &self,
         donors: &[(NodeId, DonorChainSummary)],
         session: &StateTransferSession,
-    ) -> Result<(NodeId, StagedGeneration), NodeError> {
+    ) -> Result<(NodeId, StagedGeneration), ChainError> {
         let (donor, mut download) = self.open_download(donors, session)?;
         // Removed on success.
         *session.attempts.lock().failures.entry(donor).or_default() += 1;
@@ -409,10 +409,10 @@ impl StateTransferTask {
         donor: NodeId,
         pulled: &Store,
         session: &StateTransferSession,
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), ChainError> {
         for number in self.block_on(self.monitor.disputed_blocks(pulled))? {
             let checked = trie::verify_historical_state_root(pulled, number);
-            if let Err(NodeError::StateRootMismatch { .. }) = checked {
+            if let Err(ChainError::StateRootMismatch { .. }) = checked {
                 self.monitor.distrust_donor(donor, number);
                 session.attempts.lock().record_wrong_root(donor);
                 self.store().discard_download()?;
@@ -561,7 +561,7 @@ impl StateTransferTask {
         self.publish_status(status);
     }
 
-    fn report_full_disk(&self, percent: u8, error: &NodeError) {
+    fn report_full_disk(&self, percent: u8, error: &ChainError) {
         let fault =
             format!("this member's disk has no room for the state that it is downloading: {error}");
         self.faults.set(ReadinessFault::StateTransferPending, Some(fault));

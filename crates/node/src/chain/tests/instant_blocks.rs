@@ -1,7 +1,7 @@
 //! Entries that hold a batch together with its block.
 
 use super::*;
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use alloy_consensus::Transaction as _;
 use blockraft_primitives::{InstantBlockLogEntry, LogEntry};
 use blockraft_replica::{ChainView, ReplicaError};
@@ -13,7 +13,7 @@ fn transfers(world: &mut ChainTestHarness, count: usize) -> Vec<Transaction> {
 fn build_instant_block(
     world: &ChainTestHarness,
     batch: &[Transaction],
-) -> Result<InstantBlockLogEntry, NodeError> {
+) -> Result<InstantBlockLogEntry, ChainError> {
     let order = BlockBuildRequest {
         instant_mining_batch: Some(batch.to_vec()),
         ..build_order_on(&world.chain, &[], 1)
@@ -103,7 +103,7 @@ fn automine_does_not_bypass_the_pool_for_batches_with_nonce_gaps_or_duplicates()
     let needs_pool = |world: &ChainTestHarness, batch: &[Transaction]| {
         matches!(
             build_instant_block(world, batch),
-            Err(NodeError::Replica(ReplicaError::BatchNeedsPool))
+            Err(ChainError::Replica(ReplicaError::BatchNeedsPool))
         )
     };
     assert!(needs_pool(&world, &batch[1..]), "behind a nonce gap");

@@ -1,6 +1,6 @@
 //! The store as the source of trie nodes, and the sink that writes their records.
 
-use crate::{chain::state_prefetch::prefetch_changed_keys, error::NodeError};
+use crate::{chain::state_prefetch::prefetch_changed_keys, chain_error::ChainError};
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::{Account, StateDiff, StateReadError};
 use blockraft_storage::{StaleTrieKeys, TrieStore, TrieTableLock, TrieTableWrite, TrieWriteKind};
@@ -64,8 +64,8 @@ impl StoredTrieSource {
     }
 
     /// Converts a trie error, preferring the storage error that caused it if there is one.
-    pub(super) fn to_node_error(&self, error: TrieError) -> NodeError {
-        self.first_error.lock().take().map_or(NodeError::Trie(error), NodeError::State)
+    pub(super) fn to_node_error(&self, error: TrieError) -> ChainError {
+        self.first_error.lock().take().map_or(ChainError::Trie(error), ChainError::State)
     }
 
     /// Loads a trie partition on the rayon pool of the caller, and writes its records to the trie
@@ -76,7 +76,7 @@ impl StoredTrieSource {
         block_hash: B256,
         budget: &TrieMemoryBudget,
         writer: &TrieRecordWriter<'_>,
-    ) -> Result<BuiltSubtrie, NodeError> {
+    ) -> Result<BuiltSubtrie, ChainError> {
         let stale = self.stale_keys[usize::from(prefix)].as_ref();
         let sink = |update| writer.add(update, TrieWriteKind::Partial);
         let load = || {
@@ -178,7 +178,7 @@ impl<'a> TrieRecordWriter<'a> {
     }
 
     /// Writes the buffered trie records to the trie table.
-    pub(super) fn finish(self) -> Result<(), NodeError> {
+    pub(super) fn finish(self) -> Result<(), ChainError> {
         Ok(self.table.write(&self.batch.into_inner().0)?)
     }
 

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     chain::{block_threads::BlockThreadPool, lazy_thread_pool::LazyThreadPool},
-    error::NodeError,
+    chain_error::ChainError,
 };
 use alloy_consensus::Header;
 use alloy_primitives::B256;
@@ -99,11 +99,11 @@ impl HeadStateTrieHolder {
     }
 
     /// Returns the trie. The caller must have waited for any lease to end.
-    pub(crate) fn trie(&mut self) -> Result<&mut StateTrie, NodeError> {
+    pub(crate) fn trie(&mut self) -> Result<&mut StateTrie, ChainError> {
         match &mut self.content {
             HeadTrieAvailability::Available(trie) => Ok(trie),
             HeadTrieAvailability::Leased(_) => unreachable!("a lease is waited for"),
-            HeadTrieAvailability::Invalidated => Err(NodeError::TriePoisoned),
+            HeadTrieAvailability::Invalidated => Err(ChainError::TriePoisoned),
         }
     }
 
@@ -111,7 +111,7 @@ impl HeadStateTrieHolder {
     /// to end.
     fn trie_and_maintenance(
         &mut self,
-    ) -> Result<(&mut StateTrie, &mut TrieMaintenance), NodeError> {
+    ) -> Result<(&mut StateTrie, &mut TrieMaintenance), ChainError> {
         self.trie()?;
         let HeadTrieAvailability::Available(trie) = &mut self.content else {
             unreachable!("it was just there")
@@ -163,7 +163,7 @@ pub(crate) struct ExclusiveTrieGuard<'a> {
 impl ExclusiveTrieGuard<'_> {
     /// Writes the changes of one more block and returns the root. [`Self::finish_with_block`] must
     /// follow, or the trie is discarded.
-    pub(crate) fn update(&mut self, diff: &StateDiff) -> Result<B256, NodeError> {
+    pub(crate) fn update(&mut self, diff: &StateDiff) -> Result<B256, ChainError> {
         self.is_consistent = false;
         let Self { owner, trie, .. } = self;
         let mut update = || Ok(trie.try_update(diff).map(|()| trie.root())?);
@@ -208,7 +208,7 @@ impl HeadStateTrie {
         store: Store,
         workers: Arc<BlockThreadPool>,
         memory_bytes_max: usize,
-    ) -> Result<Self, NodeError> {
+    ) -> Result<Self, ChainError> {
         let (trie, maintenance) = open_state_trie(&store, memory_bytes_max)?;
         Ok(Self {
             store,
@@ -248,14 +248,14 @@ impl HeadStateTrie {
     pub(crate) fn apply_block(
         &self,
         block: TrieBlockUpdate<'_>,
-    ) -> Result<MutexGuard<'_, HeadStateTrieHolder>, NodeError> {
+    ) -> Result<MutexGuard<'_, HeadStateTrieHolder>, ChainError> {
         let mut cell = self.slot.lock();
         if cell.unapplied_changes.pop_front_if(|unapplied| unapplied.hash == block.hash).is_some() {
             return Ok(cell);
         }
         self.wait_for_lease_end(&mut cell);
         match self.push_and_verify(&mut cell, &block) {
-            Err(NodeError::StateRootMismatch { .. }) => {
+            Err(ChainError::StateRootMismatch { .. }) => {
                 self.reopen_and_reapply(&mut cell, &block)?
             }
             applied => applied?,
@@ -270,7 +270,7 @@ impl HeadStateTrie {
         &self,
         cell: &mut HeadStateTrieHolder,
         block: &TrieBlockUpdate<'_>,
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), ChainError> {
         self.reopen(cell)?;
         let applied = self.push_and_verify(cell, block);
         match &applied {
@@ -287,7 +287,7 @@ impl HeadStateTrie {
         &self,
         cell: &mut HeadStateTrieHolder,
         block: &TrieBlockUpdate<'_>,
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), ChainError> {
         self.revert_unapplied_blocks(cell)?;
         let trie = cell.trie()?;
         trie.try_update(block.diff)?;
@@ -297,13 +297,13 @@ impl HeadStateTrie {
         if got == expected {
             Ok(())
         } else {
-            Err(NodeError::StateRootMismatch { number, got, expected })
+            Err(ChainError::StateRootMismatch { number, got, expected })
         }
     }
 
     /// Performs trie maintenance between blocks: flushes node records to disk and evicts nodes from
     /// memory.
-    pub(crate) fn maintain_after_block(&self) -> Result<(), NodeError> {
+    pub(crate) fn maintain_after_block(&self) -> Result<(), ChainError> {
         let mut cell = self.slot.lock();
         let leased = matches!(cell.content, HeadTrieAvailability::Leased(_));
         if !cell.is_maintenance_due(self.store.head_number()) {
@@ -319,7 +319,7 @@ impl HeadStateTrie {
     }
 
     /// Runs the trie's flushes and evictions that are due.
-    pub(super) fn run_maintenance(&self, cell: &mut HeadStateTrieHolder) -> Result<(), NodeError> {
+    pub(super) fn run_maintenance(&self, cell: &mut HeadStateTrieHolder) -> Result<(), ChainError> {
         let block = self.last_block(cell);
         let (trie, maintenance) = cell.trie_and_maintenance()?;
         maintenance.run(trie, &self.store, block)
@@ -339,7 +339,7 @@ impl HeadStateTrie {
         &self,
         blocks: &[Arc<UnappliedBlock>],
         parent: B256,
-    ) -> Result<ExclusiveTrieGuard<'_>, NodeError> {
+    ) -> Result<ExclusiveTrieGuard<'_>, ChainError> {
         let mut cell = self.lock();
         let blocks = unapplied_blocks_above_head(blocks, &self.store.head(), parent)?;
         let common = cell.common_prefix_len(blocks);
@@ -366,14 +366,14 @@ impl HeadStateTrie {
 
     /// Returns the number and hash of the trie's last block, and the roots of all subtries. That
     /// block is the head, or one of this node's blocks that may never be committed.
-    pub(crate) fn subtrie_roots(&self) -> Result<(u64, B256, Vec<SubtrieRoot>), NodeError> {
+    pub(crate) fn subtrie_roots(&self) -> Result<(u64, B256, Vec<SubtrieRoot>), ChainError> {
         let mut cell = self.lock();
         let (number, hash) = self.last_block(&cell);
         Ok((number, hash, cell.trie()?.subtrie_roots()))
     }
 
     /// Persists all applied blocks and reloads the trie from disk.
-    pub(crate) fn reopen(&self, cell: &mut HeadStateTrieHolder) -> Result<(), NodeError> {
+    pub(crate) fn reopen(&self, cell: &mut HeadStateTrieHolder) -> Result<(), ChainError> {
         // Free the old trie before loading the new one.
         cell.invalidate();
         self.historical_tries.clear();
@@ -394,7 +394,7 @@ impl HeadStateTrie {
         &self,
         cell: &mut HeadStateTrieHolder,
         target: &Header,
-    ) -> Result<bool, NodeError> {
+    ) -> Result<bool, ChainError> {
         self.revert_unapplied_blocks(cell)?;
         if target.number == self.store.head_number() {
             return Ok(true);
@@ -412,7 +412,7 @@ impl HeadStateTrie {
 
     /// Queues a flush of all trie partitions and writes its block to disk, if the trie table may
     /// lack more than `key_count_max` keys.
-    pub(super) fn flush_if_unflushed_exceeds(&self, key_count_max: u64) -> Result<(), NodeError> {
+    pub(super) fn flush_if_unflushed_exceeds(&self, key_count_max: u64) -> Result<(), ChainError> {
         let mut cell = self.lock();
         let (trie, maintenance) = cell.trie_and_maintenance()?;
         if maintenance.unflushed_key_count(trie) <= key_count_max {
@@ -428,7 +428,7 @@ impl HeadStateTrie {
 
     /// Writes the node records of the head's trie to disk, so that the next start has nothing to
     /// catch up on. All blocks must be on disk.
-    pub(crate) fn flush(&self) -> Result<(), NodeError> {
+    pub(crate) fn flush(&self) -> Result<(), ChainError> {
         let mut cell = self.lock();
         self.revert_unapplied_blocks(&mut cell)?;
         let (trie, maintenance) = cell.trie_and_maintenance()?;
@@ -441,7 +441,7 @@ impl HeadStateTrie {
         &self,
         cell: &mut HeadStateTrieHolder,
         blocks: impl Iterator<Item = (B256, &'a StateDiff)> + Clone,
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), ChainError> {
         let pairs = cell.unapplied_changes.iter().zip(blocks.clone());
         let common = pairs.take_while(|(unapplied, (hash, _))| unapplied.hash == *hash).count();
         self.revert_to(cell, common)?;
@@ -456,7 +456,7 @@ impl HeadStateTrie {
     pub(crate) fn revert_unapplied_blocks(
         &self,
         cell: &mut HeadStateTrieHolder,
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), ChainError> {
         self.revert_to(cell, 0)
     }
 
@@ -466,7 +466,7 @@ impl HeadStateTrie {
         &self,
         cell: &mut HeadStateTrieHolder,
         retained_count: usize,
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), ChainError> {
         if cell.unapplied_changes.len() <= retained_count {
             return Ok(());
         }
@@ -484,7 +484,7 @@ impl HeadStateTrie {
         &self,
         cell: &mut HeadStateTrieHolder,
         reverted: &VecDeque<UnappliedBlockDiff>,
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), ChainError> {
         let head = self.store.head().number;
         let layer = |(at, unapplied): (usize, &UnappliedBlockDiff)| BlockDiffLayer {
             diff: Arc::new(StateDiffIndex::new(&unapplied.diff)),
@@ -506,7 +506,7 @@ impl HeadStateTrie {
 
     /// Reverts the trie changes of a block that will not be part of the chain, along with its
     /// descendants.
-    pub(crate) fn abandon_block(&self, hash: B256) -> Result<(), NodeError> {
+    pub(crate) fn abandon_block(&self, hash: B256) -> Result<(), ChainError> {
         let mut cell = self.lock();
         match cell.unapplied_changes.iter().position(|unapplied| unapplied.hash == hash) {
             Some(at) => self.revert_to(&mut cell, at),

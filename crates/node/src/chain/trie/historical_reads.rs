@@ -5,7 +5,7 @@ use super::{
     database_node_source::request_cancelled_error, head_trie::HeadStateTrie,
     historical_trie::HistoricalTrie,
 };
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use alloy_consensus::{Header, Sealed};
 use blockraft_primitives::StateReadError;
 use blockraft_storage::{TrieStore, TrieTableLock};
@@ -37,7 +37,7 @@ impl HeadStateTrie {
         number: u64,
         is_cancelled: CancellationCheck<'_>,
         read: impl FnOnce(&mut StateTrie) -> Result<T, TrieError> + Send,
-    ) -> Result<T, NodeError> {
+    ) -> Result<T, ChainError> {
         // No unwind is half done while the head's trie is locked.
         let cell = self.lock();
         let unwind_count = self.store.unwind_count();
@@ -61,7 +61,7 @@ impl HeadStateTrie {
         unwind_count: usize,
         is_cancelled: CancellationCheck<'_>,
         read: impl FnOnce(&mut StateTrie) -> Result<T, TrieError> + Send,
-    ) -> Result<T, NodeError> {
+    ) -> Result<T, ChainError> {
         let is_of_block = |historical: &HistoricalTrie| {
             let unwound = self.store.lowest_unwind_target_since(historical.unwind_count);
             historical.block_hash == block.hash() && unwound.is_none_or(|to| to >= block.number)
@@ -93,7 +93,7 @@ impl HeadStateTrie {
     }
 
     /// Persists blocks until block `number` is on disk, or the head if that is lower.
-    pub(super) fn persist_up_to(&self, number: u64) -> Result<(), NodeError> {
+    pub(super) fn persist_up_to(&self, number: u64) -> Result<(), ChainError> {
         while self.store.persisted_head_number() < number.min(self.store.head_number()) {
             self.store.persist()?;
         }
@@ -104,7 +104,7 @@ impl HeadStateTrie {
 fn lock_table_unless_cancelled<'a>(
     trie_store: &'a TrieStore,
     is_stopped: &AtomicBool,
-) -> Result<TrieTableLock<'a>, NodeError> {
+) -> Result<TrieTableLock<'a>, ChainError> {
     while !is_stopped.load(Ordering::Relaxed) {
         if let Some(table) = trie_store.try_lock_for(CANCEL_CHECK_INTERVAL) {
             return Ok(table);
@@ -117,8 +117,8 @@ fn lock_table_unless_cancelled<'a>(
 /// request's thread holds no lock, because `is_cancelled` may wait for other requests.
 fn run_cancellable<T: Send>(
     is_cancelled: CancellationCheck<'_>,
-    work: impl FnOnce(&Arc<AtomicBool>) -> Result<T, NodeError> + Send,
-) -> Result<T, NodeError> {
+    work: impl FnOnce(&Arc<AtomicBool>) -> Result<T, ChainError> + Send,
+) -> Result<T, ChainError> {
     let is_stopped = &Arc::new(AtomicBool::new(is_cancelled()));
     let (running, ended) = mpsc::channel::<()>();
     thread::scope(|scope| {
@@ -127,7 +127,7 @@ fn run_cancellable<T: Send>(
             work(is_stopped)
         };
         let worker = thread::Builder::new().name("past-trie".to_owned()).spawn_scoped(scope, run);
-        let worker = worker.map_err(NodeError::ThreadSpawn)?;
+        let worker = worker.map_err(ChainError::ThreadSpawn)?;
         while ended.recv_timeout(CANCEL_CHECK_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {
             is_stopped.fetch_or(is_cancelled(), Ordering::Relaxed);
         }

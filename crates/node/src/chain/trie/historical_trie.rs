@@ -2,7 +2,7 @@
 //! from the trie table and the keys that differ between the table and the block.
 
 use super::database_node_source::{StoredTrieSource, request_cancelled_error};
-use crate::{chain::lazy_thread_pool::LazyThreadPool, error::NodeError};
+use crate::{chain::lazy_thread_pool::LazyThreadPool, chain_error::ChainError};
 use alloy_consensus::Header;
 use alloy_primitives::B256;
 use blockraft_primitives::StateReadError;
@@ -72,7 +72,7 @@ impl HistoricalTrie {
         block: &Header,
         version: u64,
         is_stopped: &Arc<AtomicBool>,
-    ) -> Result<(StateTrie, Arc<StoredTrieSource>), NodeError> {
+    ) -> Result<(StateTrie, Arc<StoredTrieSource>), ChainError> {
         let stale = self.stale_keys(trie_store, block.number, version, is_stopped)?;
         let mut source = StoredTrieSource::at_block(trie_store, block.number, stale);
         source.is_cancelled = is_stopped.clone();
@@ -92,7 +92,7 @@ impl HistoricalTrie {
             return Ok((trie, source));
         }
         if std::mem::replace(&mut self.is_table_suspect, true) {
-            return Err(NodeError::StateRootMismatch { number, got, expected });
+            return Err(ChainError::StateRootMismatch { number, got, expected });
         }
         self.partitions.fill(None);
         self.open(trie_store, block, version, is_stopped)
@@ -104,7 +104,7 @@ impl HistoricalTrie {
         number: u64,
         version: u64,
         is_stopped: &AtomicBool,
-    ) -> Result<Arc<StaleTrieKeys>, NodeError> {
+    ) -> Result<Arc<StaleTrieKeys>, ChainError> {
         if self.is_table_suspect {
             return Ok(Arc::new(vec![None; 256]));
         }
@@ -124,7 +124,7 @@ impl HistoricalTrie {
 }
 
 /// Verifies the state root of a historical block in a store that is not in use yet.
-pub(crate) fn verify_historical_state_root(store: &Store, number: u64) -> Result<(), NodeError> {
+pub(crate) fn verify_historical_state_root(store: &Store, number: u64) -> Result<(), ChainError> {
     let block = store.header(number)?.ok_or(StateReadError::UnknownBlock(number))?;
     let trie_store = store.trie_store();
     let table = trie_store.lock();

@@ -5,7 +5,7 @@ use super::{
     database_node_source::{StoredTrieSource, TrieReadHook, TrieRecordWriter},
     head_trie::HeadStateTrie,
 };
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use blockraft_primitives::StateReadError;
 use blockraft_storage::{TrieTableWrite, TrieWriteKind};
 use blockraft_trie::{BuiltSubtrie, SubtrieRoot, TrieMemoryBudget};
@@ -19,7 +19,7 @@ impl HeadStateTrie {
         prefix: u8,
         number: u64,
         before_read: TrieReadHook,
-    ) -> Result<SubtrieRoot, NodeError> {
+    ) -> Result<SubtrieRoot, ChainError> {
         let mut source =
             StoredTrieSource::flat_state_only(&self.store.trie_store().with_read_ahead(), number);
         source.before_read = Some(before_read);
@@ -33,13 +33,13 @@ impl HeadStateTrie {
     pub(crate) fn on_scrub_thread<T: Send>(
         &self,
         work: impl FnOnce() -> T + Send,
-    ) -> Result<T, NodeError> {
+    ) -> Result<T, ChainError> {
         Ok(self.scrub_pool.get_or_start("scrub", 1)?.install(work))
     }
 
     /// Rebuilds a partition's stored trie records from the flat state, unless they are intact.
     /// Returns whether it did.
-    pub(crate) fn repair_partition_records(&self, prefix: u8) -> Result<bool, NodeError> {
+    pub(crate) fn repair_partition_records(&self, prefix: u8) -> Result<bool, ChainError> {
         let trie_store = self.store.trie_store();
         let table = trie_store.lock();
         if trie_store.is_partition_intact(prefix)? {
@@ -66,7 +66,7 @@ impl HeadStateTrie {
 
     /// Removes the marker (which names the block of the stored trie records) of a partition whose
     /// flat state is damaged: the next start reads all of it, and so finds the damage.
-    pub(crate) fn invalidate_partition_marker(&self, prefix: u8) -> Result<(), NodeError> {
+    pub(crate) fn invalidate_partition_marker(&self, prefix: u8) -> Result<(), ChainError> {
         let trie_store = self.store.trie_store();
         let prefix = vec![prefix >> 4, prefix & 0x0f];
         let table = trie_store.lock();

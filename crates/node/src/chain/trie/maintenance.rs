@@ -6,7 +6,7 @@
 //! evicted round-robin. The caller waits for the disk only if that is not enough.
 
 use super::database_node_source::to_trie_table_write;
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use alloy_primitives::B256;
 use blockraft_storage::{StorageError, Store, TrieStore, TrieWriteKind};
 use blockraft_trie::{StateTrie, TrieLogicalTime};
@@ -87,7 +87,7 @@ impl TrieMaintenance {
         trie: &mut StateTrie,
         store: &Store,
         block: (u64, B256),
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), ChainError> {
         let keys = trie.touched_key_count();
         if !self.is_due(keys, block.0) {
             return Ok(());
@@ -126,7 +126,7 @@ impl TrieMaintenance {
         &mut self,
         trie: &mut StateTrie,
         store: &Store,
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), ChainError> {
         let head = store.head();
         self.queue_full_flush(trie, (head.number, head.hash()));
         let table = self.trie_store.lock();
@@ -216,7 +216,7 @@ impl TrieMaintenance {
         trie: &mut StateTrie,
         store: &Store,
         now: TrieClockAtBlock,
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), ChainError> {
         let bytes_max = self.memory_bytes_max;
         let target_bytes = bytes_max - bytes_max / 8;
         self.update_persisted_tick(store)?;

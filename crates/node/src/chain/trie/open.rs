@@ -5,7 +5,7 @@ use super::{
     database_node_source::{StoredTrieSource, TrieRecordWriter},
     maintenance::TrieMaintenance,
 };
-use crate::{clock::Stopwatch, error::NodeError};
+use crate::{chain_error::ChainError, clock::Stopwatch};
 use alloy_consensus::{Header, Sealed};
 use blockraft_primitives::AccountPartitionSet;
 use blockraft_storage::{ResourceBudget, Store, TrieStore, TrieTableLock};
@@ -36,7 +36,7 @@ pub(crate) fn default_trie_memory_bytes() -> usize {
 pub(crate) fn open_state_trie(
     store: &Store,
     memory_bytes_max: usize,
-) -> Result<(StateTrie, TrieMaintenance), NodeError> {
+) -> Result<(StateTrie, TrieMaintenance), ChainError> {
     let trie_store = store.trie_store();
     let head = store.head();
     let table = trie_store.lock();
@@ -52,7 +52,7 @@ pub(crate) fn open_state_trie(
             return Ok((trie, TrieMaintenance::new(trie_store.clone(), number, memory_bytes_max)));
         }
         if suspect == AccountPartitionSet::ALL {
-            return Err(NodeError::StateRootMismatch { number, got, expected });
+            return Err(ChainError::StateRootMismatch { number, got, expected });
         }
         let damaged: AccountPartitionSet = (0..=u8::MAX)
             .filter(|prefix| !trie_store.is_partition_intact(*prefix).unwrap_or(false))
@@ -69,7 +69,7 @@ pub(crate) fn open_state_trie(
 
 /// Verifies the state root of a newly filled store and writes its trie table. Uses almost no
 /// memory, because the node's own trie may be at its limit.
-pub(crate) fn build_trie_table(store: &Store) -> Result<(), NodeError> {
+pub(crate) fn build_trie_table(store: &Store) -> Result<(), ChainError> {
     open_state_trie(store, 0).map(drop)
 }
 
@@ -79,7 +79,7 @@ fn load_all_partitions(
     head: &Sealed<Header>,
     budget_bytes: usize,
     suspect: &AccountPartitionSet,
-) -> Result<StateTrie, NodeError> {
+) -> Result<StateTrie, ChainError> {
     let mut stale = trie_store.stale_keys(head.number, STALE_KEY_COUNT_MAX, &|| false)?;
     suspect.iter().for_each(|prefix| stale[usize::from(prefix)] = None);
     let rebuilt = stale.iter().filter(|keys| keys.is_none()).count();
@@ -98,7 +98,7 @@ fn load_all_partitions(
         Ok(built)
     };
     let partitions: Vec<_> =
-        (0..=u8::MAX).into_par_iter().map(load).collect::<Result<_, NodeError>>()?;
+        (0..=u8::MAX).into_par_iter().map(load).collect::<Result<_, ChainError>>()?;
     writer.finish()?;
     tracing::debug!(
         block = head.number,

@@ -5,7 +5,7 @@ use super::{
     historical_reads::CancellationCheck,
     reverse_diff::{account_diff_wipes_storage, compute_undo_diff},
 };
-use crate::error::NodeError;
+use crate::chain_error::ChainError;
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use blockraft_primitives::{
     AccountPartitionSet, AccountProof, StateDiff, StateReadError, StateReader,
@@ -23,7 +23,7 @@ impl HeadStateTrie {
         address: Address,
         slots: &[U256],
         is_cancelled: CancellationCheck<'_>,
-    ) -> Result<AccountProof, NodeError> {
+    ) -> Result<AccountProof, ChainError> {
         let no_edits = StateDiff::default();
         self.read_at_block(number, edits.unwrap_or(&no_edits), is_cancelled, |trie| {
             trie.prove(address, slots)
@@ -36,7 +36,7 @@ impl HeadStateTrie {
         number: u64,
         changes: &StateDiff,
         is_cancelled: CancellationCheck<'_>,
-    ) -> Result<B256, NodeError> {
+    ) -> Result<B256, ChainError> {
         self.read_at_block(number, changes, is_cancelled, |trie| Ok(trie.root()))
     }
 
@@ -46,7 +46,7 @@ impl HeadStateTrie {
         number: u64,
         keys: &WitnessKeys,
         is_cancelled: CancellationCheck<'_>,
-    ) -> Result<BTreeSet<Bytes>, NodeError> {
+    ) -> Result<BTreeSet<Bytes>, ChainError> {
         let collect = |trie: &mut StateTrie| keys.collect_nodes(|key| trie.proof_nodes(key));
         self.read_at_block(number, &StateDiff::default(), is_cancelled, collect)
     }
@@ -59,7 +59,7 @@ impl HeadStateTrie {
         changes: &StateDiff,
         is_cancelled: CancellationCheck<'_>,
         read: impl Fn(&mut StateTrie) -> Result<T, TrieError> + Sync,
-    ) -> Result<T, NodeError> {
+    ) -> Result<T, ChainError> {
         if let Some(result) = self.try_read_on_head_trie(number, changes, &read)? {
             return Ok(result);
         }
@@ -76,7 +76,7 @@ impl HeadStateTrie {
         number: u64,
         changes: &StateDiff,
         read: impl FnOnce(&mut StateTrie) -> Result<T, TrieError>,
-    ) -> Result<Option<T>, NodeError> {
+    ) -> Result<Option<T>, ChainError> {
         let mut cell = self.lock();
         let head = self.store.head().number;
         // This drops unapplied blocks from the trie. If one is committed, its changes are written

@@ -1,0 +1,67 @@
+//! The errors of operations on a stopped data directory.
+
+use crate::{chain_error::ChainError, membership::error::MemberStartError};
+use blockraft_execution::ExecutionError;
+use blockraft_primitives::{GenesisError, NodeId, StateReadError};
+use blockraft_raft::{MembershipChangeError, RaftError};
+use blockraft_replica::ReplicaError;
+use blockraft_storage::{StorageError, state_transfer::StateTransferError};
+use blockraft_trie::TrieError;
+use std::path::PathBuf;
+
+/// The reason why a repair, a restore or a recovery failed.
+#[derive(Debug, thiserror::Error)]
+pub enum OfflineError {
+    /// The chain could not be opened, read or changed.
+    #[error(transparent)]
+    Chain(#[from] ChainError),
+    /// The data directory does not fit the configured member.
+    #[error(transparent)]
+    MemberStart(#[from] MemberStartError),
+    /// The new membership is invalid.
+    #[error(transparent)]
+    Membership(#[from] MembershipChangeError),
+    /// The target directory of a restore already contains a chain.
+    #[error("{0} already contains a chain: specify a new directory")]
+    DirectoryHasChain(PathBuf),
+    /// A damaged shard cannot be rebuilt from the available data.
+    #[error("cannot rebuild the damaged state: {0}")]
+    NoRebuildSource(String),
+    /// An entry of a retired (set aside) database's Raft log would remove blocks, and may never
+    /// have been committed.
+    #[error(
+        "Raft log entry {index} was not applied, because it would remove blocks and is not known to be committed"
+    )]
+    UncommittedUnwind {
+        /// The entry's log index.
+        index: u64,
+    },
+    /// A snapshot could not be downloaded from a peer.
+    #[error("cannot download a snapshot from node {peer}: {problem}")]
+    SnapshotDownloadFailed {
+        /// The peer's node id.
+        peer: NodeId,
+        /// A description of the failure.
+        problem: String,
+    },
+}
+
+/// Lets `?` convert the errors that [`ChainError`] wraps.
+macro_rules! from_chain_errors {
+    ($($source:ty),*) => {$(
+        impl From<$source> for OfflineError {
+            fn from(error: $source) -> Self {
+                Self::Chain(error.into())
+            }
+        }
+    )*};
+}
+from_chain_errors!(StorageError, StateTransferError, StateReadError, TrieError);
+from_chain_errors!(ExecutionError, GenesisError, RaftError, ReplicaError);
+
+impl OfflineError {
+    /// Returns whether a write has failed for lack of disk space.
+    pub(super) fn is_disk_full(&self) -> bool {
+        matches!(self, Self::Chain(error) if error.is_disk_full())
+    }
+}
