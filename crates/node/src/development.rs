@@ -50,7 +50,10 @@ pub(crate) enum DevCommandLeaderResponse {
     Unknown,
 }
 
-impl TypedPeerRequest for DevelopmentCommand {
+/// Asks the leader to log a test method's command.
+struct DevCommandRequest<'a>(&'a DevelopmentCommand);
+
+impl TypedPeerRequest for DevCommandRequest<'_> {
     const KIND: PeerMessageKind = PeerMessageKind::Development;
     type Response = DevCommandLeaderResponse;
 
@@ -59,7 +62,7 @@ impl TypedPeerRequest for DevelopmentCommand {
     }
 
     fn encode(&self) -> Bytes {
-        wire_messages::to_json(self)
+        wire_messages::to_json(self.0)
     }
 
     fn decode_response(bytes: Bytes) -> Result<DevCommandLeaderResponse, MalformedMessageError> {
@@ -67,7 +70,7 @@ impl TypedPeerRequest for DevelopmentCommand {
     }
 }
 
-impl LeaderRequest for DevelopmentCommand {
+impl LeaderRequest for DevCommandRequest<'_> {
     const IS_IDEMPOTENT: bool = false;
 
     fn should_retry(response: &DevCommandLeaderResponse) -> bool {
@@ -111,12 +114,15 @@ impl DevCommandService {
         }
         let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
         let propose_locally = || self.propose(command.clone());
-        let response =
-            match self.peers.request_from_leader(&command, propose_locally, deadline).await {
-                Ok(DevCommandLeaderResponse::Applied(response)) => response,
-                Err(LeaderRequestError::NoLeader) => return Err(DevelopmentError::NoLeader),
-                Ok(_) | Err(_) => return Err(DevelopmentError::OutcomeUnknown),
-            };
+        let response = match self
+            .peers
+            .request_from_leader(&DevCommandRequest(&command), propose_locally, deadline)
+            .await
+        {
+            Ok(DevCommandLeaderResponse::Applied(response)) => response,
+            Err(LeaderRequestError::NoLeader) => return Err(DevelopmentError::NoLeader),
+            Ok(_) | Err(_) => return Err(DevelopmentError::OutcomeUnknown),
+        };
         self.wait_until_applied(&response).await?;
         refresh_build_failure_stop(&self.peers, &self.cluster).await;
         Ok(response.outcome)
@@ -240,7 +246,7 @@ mod tests {
         wire_messages::assert_golden_bytes(
             PeerMessageKind::Development,
             "request",
-            &TypedPeerRequest::encode(&command),
+            &DevCommandRequest(&command).encode(),
         );
         let response = DevelopmentCommandResponse {
             index: 7,

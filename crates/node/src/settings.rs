@@ -74,7 +74,7 @@ enum ForwardedSettingsRequest {
     Set(SettingsChange),
 }
 
-impl TypedPeerRequest for SettingsChange {
+impl TypedPeerRequest for ForwardedSettingsRequest {
     const KIND: PeerMessageKind = PeerMessageKind::Settings;
     type Response = SettingsCommandResponse;
 
@@ -83,7 +83,7 @@ impl TypedPeerRequest for SettingsChange {
     }
 
     fn encode(&self) -> Bytes {
-        wire_messages::to_json(&ForwardedSettingsRequest::Set(self.clone()))
+        wire_messages::to_json(self)
     }
 
     fn decode_response(bytes: Bytes) -> Result<SettingsCommandResponse, MalformedMessageError> {
@@ -91,7 +91,7 @@ impl TypedPeerRequest for SettingsChange {
     }
 }
 
-impl LeaderRequest for SettingsChange {
+impl LeaderRequest for ForwardedSettingsRequest {
     const IS_IDEMPOTENT: bool = false;
 
     fn should_retry(response: &SettingsCommandResponse) -> bool {
@@ -169,7 +169,11 @@ impl SettingsService {
         let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
         match self
             .peers
-            .request_from_leader(change, || self.change_as_leader(change).boxed(), deadline)
+            .request_from_leader(
+                &ForwardedSettingsRequest::Set(change.clone()),
+                || self.change_as_leader(change).boxed(),
+                deadline,
+            )
             .await
         {
             Ok(response) => response,
@@ -635,7 +639,7 @@ mod tests {
         wire_messages::assert_golden_bytes(
             PeerMessageKind::Settings,
             "set_request",
-            &change.encode(),
+            &ForwardedSettingsRequest::Set(change).encode(),
         );
         wire_messages::assert_golden_bytes(
             PeerMessageKind::Settings,

@@ -13,19 +13,22 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-impl TypedPeerRequest for NodeDiscoveryInfo {
+/// Introduces this node to another, which responds with its own introduction.
+struct IntroductionRequest<'a>(&'a NodeDiscoveryInfo);
+
+impl TypedPeerRequest for IntroductionRequest<'_> {
     const KIND: PeerMessageKind = PeerMessageKind::Introduction;
-    type Response = Self;
+    type Response = NodeDiscoveryInfo;
 
     fn timeout(&self) -> Duration {
         Duration::from_secs(1)
     }
 
     fn encode(&self) -> Bytes {
-        wire_messages::to_json(self)
+        wire_messages::to_json(self.0)
     }
 
-    fn decode_response(bytes: Bytes) -> Result<Self, MalformedMessageError> {
+    fn decode_response(bytes: Bytes) -> Result<NodeDiscoveryInfo, MalformedMessageError> {
         wire_messages::from_json(&bytes)
     }
 }
@@ -115,10 +118,11 @@ impl PeerAddressAnnouncer {
             return Ok(local);
         }
         self.peers.transport.set_address(id, address);
+        let request = IntroductionRequest(&local);
         // The probe records the node's release, so that an unsupported release is refused before it
         // becomes a member.
         let (response, _) = tokio::join!(
-            self.peers.request(id, &local),
+            self.peers.request(id, &request),
             self.monitor.probe(id, HealthProbe::default())
         );
         response.map_err(io::Error::other)
@@ -150,7 +154,7 @@ impl PeerAddressAnnouncer {
             visitors.insert(visitor.id, visitor.address);
         }
         drop(visitors);
-        Ok(local.encode())
+        Ok(wire_messages::to_json(&local))
     }
 
     /// Returns whether a node has introduced itself as one without a log.
@@ -197,8 +201,11 @@ mod tests {
         wire_messages::assert_golden_bytes(
             PeerMessageKind::Introduction,
             "request",
-            &introduction.encode(),
+            &IntroductionRequest(&introduction).encode(),
         );
-        assert_eq!(NodeDiscoveryInfo::decode_response(introduction.encode()), Ok(introduction));
+        assert_eq!(
+            IntroductionRequest::decode_response(IntroductionRequest(&introduction).encode()),
+            Ok(introduction)
+        );
     }
 }
