@@ -16,7 +16,7 @@ board = json.load(open("grafana/dashboards/blockraft.json"))
 queries = [target["expr"] for panel in board["panels"] for target in panel["targets"]]
 rules = [{"record": f"panel:query{n}", "expr": query} for n, query in enumerate(queries)]
 json.dump({"groups": [{"name": "dashboard", "rules": rules}]}, open(sys.argv[1], "w"))
-help_texts = open("../../crates/node/src/observe/telemetry.rs").read()
+help_texts = open("../../crates/pipeline/src/observe/telemetry.rs").read()
 known = set(re.findall(r"^(\w+) \S.*$", help_texts.split('const HELP: &str = "\\\n')[1].split('";')[0], re.M))
 known |= {f"blockraft_forwarder_{name}" for name in re.findall(r'"(\w+)"', open("../../crates/forwarder/src/telemetry.rs").read())}
 named = re.findall(r"\b(?:blockraft|process)_\w+", " ".join(queries) + re.sub(r"#.*", "", open("alerts.yml").read()))

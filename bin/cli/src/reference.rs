@@ -29,7 +29,7 @@ fn generated_reference_pages_are_up_to_date() {
             "test-methods.md",
             dev_rpc_methods::test_methods_page(&read("rpc-spec/test-methods.toml")),
         ),
-        ("metrics.md", metrics_page(&read("crates/node/src/observe/telemetry.rs"))),
+        ("metrics.md", metrics_page(&read("crates/pipeline/src/observe/telemetry.rs"))),
         ("limits.md", limits_page(&read("crates/primitives/src/limits.rs"))),
     ];
     for (name, text) in pages {
@@ -215,7 +215,8 @@ fn rpc_methods_page(documents: [String; 3]) -> String {
 fn metrics_page(source: &str) -> String {
     let introduction = "`GET /metrics` of every member, in Prometheus' text format. [Monitoring](../operate/monitoring.md) says which of them deserve an alert.\n\n\
         | metric | meaning |\n|---|---|";
-    let mut text = page_header("Metrics", "`crates/node/src/observe/telemetry.rs`", introduction);
+    let mut text =
+        page_header("Metrics", "`crates/pipeline/src/observe/telemetry.rs`", introduction);
     let help = source.split_once("const HELP: &str = \"\\\n").unwrap().1;
     for line in help.split("\";").next().unwrap().lines() {
         let (name, meaning) = line.split_once(' ').unwrap();

@@ -1,10 +1,9 @@
 //! A member's configuration, grouped by the part that reads it.
 
-use crate::{
-    chain::execution_audit::ExecutionAuditMode, chain::read_only_mode::has_imported_head,
-    follow::FollowChainOptions, membership::raft_options::RaftOptions,
-};
 use alloy_primitives::Address;
+use blockraft_cluster::membership::RaftOptions;
+use blockraft_external_blocks::follow::FollowChainOptions;
+use blockraft_pipeline::{chain::ExecutionAuditMode, modes::has_imported_head};
 use blockraft_primitives::{ChainKindFlags, ForkBaseValue, MemberChainKind};
 use blockraft_scheduler::{ExecutionDistributionPolicy, SenderRecoveryPolicy};
 use blockraft_storage::Store;

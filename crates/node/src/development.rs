@@ -8,16 +8,16 @@ mod unwind_limit;
 
 pub(crate) use abandoned_load::LocalLoadActivity;
 
-use crate::{
-    blocks::write_stop_refresh::refresh_build_failure_stop,
+use blockraft_api::{ClusterStatus, DevelopmentError, WriteStopCause};
+use blockraft_pipeline::{
+    accept::refresh_build_failure_stop,
     chain::ReplicatedChain,
     clock::BlockTimestampClock,
     peers::{
         LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient, PeerMessageKind,
-        TypedPeerRequest, entry_size::can_replicate, wire_messages,
+        TypedPeerRequest, can_replicate, wire_messages,
     },
 };
-use blockraft_api::{ClusterStatus, DevelopmentError, WriteStopCause};
 use blockraft_primitives::{
     DevelopmentCommand, DevelopmentCommandOutcome, DevelopmentCommandResponse, LogEntry,
     limits::NO_LEADER_TIMEOUT_MS,
@@ -243,7 +243,7 @@ mod tests {
     #[test]
     fn dev_command_wire_format_is_stable() {
         let command = DevelopmentCommand::Rollback { depth: 2 };
-        wire_messages::assert_golden_bytes(
+        blockraft_test_support::assert_golden_bytes(
             PeerMessageKind::Development,
             "request",
             &DevCommandRequest(&command).encode(),
@@ -252,7 +252,7 @@ mod tests {
             index: 7,
             outcome: DevelopmentCommandOutcome::Snapshot(1),
         };
-        wire_messages::assert_golden_bytes(
+        blockraft_test_support::assert_golden_bytes(
             PeerMessageKind::Development,
             "response",
             &wire_messages::to_json(&DevCommandLeaderResponse::Applied(response)),
@@ -260,7 +260,7 @@ mod tests {
 
         let outcome = DevelopmentCommandOutcome::LoadLeaseNotHeld;
         let response = DevelopmentCommandResponse { index: 7, outcome };
-        wire_messages::assert_golden_bytes(
+        blockraft_test_support::assert_golden_bytes(
             PeerMessageKind::Development,
             "lease_response",
             &wire_messages::to_json(&DevCommandLeaderResponse::Applied(response)),

@@ -1,10 +1,8 @@
 //! The errors that stop a node or prevent it from starting.
 
-use crate::{
-    chain_error::ChainError,
-    follow::FollowStartError,
-    membership::error::{ChainAbandoned, MemberStartError},
-};
+use blockraft_cluster::membership::{ChainAbandoned, MemberStartError};
+use blockraft_external_blocks::follow::FollowStartError;
+use blockraft_pipeline::ChainError;
 use blockraft_primitives::NodeId;
 use blockraft_raft::RaftError;
 use blockraft_storage::StorageError;

@@ -45,32 +45,26 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests write their own files"))]
 
 mod admin;
-mod blocking_task;
-mod blocks;
-mod chain;
-mod chain_error;
-mod clock;
-mod compat;
 mod config;
 mod development;
-mod engine;
 mod error;
-mod external_work_units;
-mod follow;
-mod health;
-pub mod import;
-mod maintenance;
-pub mod membership;
-mod observe;
 pub mod offline;
-mod peers;
-mod replay;
 mod services;
-pub mod settings;
-mod sharing;
-mod state_sync;
 
 pub use admin::{backup, operator_api};
+pub use blockraft_cluster::membership::{
+    ChainAbandoned, DEFAULT_RAFT_ELECTION_TIMEOUT_MS, DEFAULT_RAFT_HEARTBEAT_MS, RaftOptions,
+    is_new_or_single_member,
+};
+pub use blockraft_cluster::{membership, settings};
+pub use blockraft_external_blocks::follow::{
+    FollowChainOptions, FollowStartError, settings_lost_by_chain_take_over,
+};
+pub use blockraft_external_blocks::import;
+pub use blockraft_pipeline::{
+    ChainError, chain::ExecutionAuditMode, clock::unix_now_seconds,
+    execute::gas_used_per_transaction, modes::is_read_only_chain,
+};
 pub use blockraft_raft::{MemberAddresses, PeerTlsOptions, TransportSecurity};
 pub use blockraft_scheduler::{
     AccountPartitionId, AvailableExecutorNode, BlockExecutionFeedback, ExecutionDistributionPolicy,
@@ -78,21 +72,9 @@ pub use blockraft_scheduler::{
     TxPlacementMode,
 };
 pub use blockraft_txpool::LocalTxSubmissionRules;
-pub use chain::execution_audit::ExecutionAuditMode;
-pub use chain::read_only_mode::is_read_only_chain;
-pub use chain_error::ChainError;
-pub use clock::unix_now_seconds;
 pub use config::{
     BlockProductionOptions, DevelopmentNodeOptions, NodeServicesConfig, PersistentForkOptions,
     RpcServerInfo, StorageOptions,
 };
 pub use error::{DevelopmentCommandError, NodeError};
-pub use follow::settings_lost_by_chain_take_over;
-pub use follow::{FollowChainOptions, FollowStartError};
-pub use membership::bootstrap::is_new_or_single_member;
-pub use membership::error::ChainAbandoned;
-pub use membership::raft_options::{
-    DEFAULT_RAFT_ELECTION_TIMEOUT_MS, DEFAULT_RAFT_HEARTBEAT_MS, RaftOptions,
-};
 pub use services::{ForwardedCallHandler, NodeServices};
-pub use sharing::execution_distributor::gas_used_per_transaction;

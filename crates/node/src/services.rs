@@ -8,15 +8,13 @@ mod startup_block_source;
 mod storage;
 
 use crate::{
-    NodeServicesConfig,
-    chain::{BlockBuilder, ReplicatedChain},
-    engine::EngineApiTask,
+    config::NodeServicesConfig,
     error::{DevelopmentCommandError, NodeError},
-    follow::UpstreamSources,
-    observe::telemetry,
 };
 use background_tasks::NodeTaskHandles;
 use blockraft_api::{AllowlistBackend, ClusterStatus, EngineApiCall, ForkOpener, RpcContext};
+use blockraft_external_blocks::{engine::EngineApiTask, follow::UpstreamSources};
+use blockraft_pipeline::{chain::ReplicatedChain, observe::telemetry, pick::BlockBuilder};
 use blockraft_primitives::{
     DevelopmentCommand, DevelopmentCommandOutcome, FinalityHashes, MemberMode, NodeId,
     limits::ENGINE_CALL_QUEUE_LEN_MAX, node_number_from_raft_id,
@@ -136,7 +134,7 @@ impl NodeServices {
         &self.spawner
     }
 
-    /// Returns whether the chain is served read-only; see [`crate::is_read_only_chain`].
+    /// Returns whether the chain is served read-only; see [`blockraft_pipeline::modes::is_read_only_chain`].
     pub fn is_read_only(&self) -> bool {
         self.tasks.kind.mode == MemberMode::ReadOnly
     }

@@ -26,6 +26,7 @@ pub mod test_suite_archives;
 mod transactions;
 mod unrelated_file_check;
 mod wait_until;
+mod wire_golden_files;
 
 pub use child_process::{ChildProcessGuard, send_signal, wait_for_pid_exit};
 pub use execution_audit::{assert_no_audit_findings, audit_every_block, wait_for_audit};
@@ -40,3 +41,4 @@ pub use transactions::{
 };
 pub use unrelated_file_check::CanaryFiles;
 pub use wait_until::{WAIT_TIMEOUT, eventually, wait_until};
+pub use wire_golden_files::{assert_golden_bytes, wire_golden_folder};

@@ -281,7 +281,7 @@ fn layout_lints_inspect_code_after_a_cfg_test_item() {
 /// has written it.
 const ERROR_ADAPTERS: [&str; 5] = [
     "bin/cli/src/commands/load_generator/overload_refusals.rs",
-    "crates/node/src/compat",
+    "crates/cluster/src/compat",
     "crates/rpc-transport/src/pruned_history.rs",
     "crates/upstream/src/error.rs",
     "crates/upstream/src/transport/websocket.rs",
@@ -319,7 +319,7 @@ fn node_still_logs_the_phrase_by_which_chaos_counts_abandoned_chains() {
         .next()
         .unwrap();
     assert!(
-        read("crates/node/src/membership/error.rs").contains(phrase),
+        read("crates/cluster/src/membership/error.rs").contains(phrase),
         "update CHAIN_ABANDONED_LOG_TEXT: {phrase}"
     );
 }
@@ -346,7 +346,7 @@ fn code_has_no_ignored_tests_stubs_or_debug_macros() {
 
 #[test]
 fn every_metric_has_help_text() {
-    let help = read("crates/node/src/observe/telemetry.rs");
+    let help = read("crates/pipeline/src/observe/telemetry.rs");
     let mut violations = Vec::new();
     for file in files_ending(".rs").iter().filter(|name| name.starts_with("crates/")) {
         let source = read(file);
@@ -362,7 +362,7 @@ fn every_metric_has_help_text() {
         }
     }
     assert_no_violations(
-        "a metric has a help text, in crates/node/src/observe/telemetry.rs",
+        "a metric has a help text, in crates/pipeline/src/observe/telemetry.rs",
         violations,
     );
 }

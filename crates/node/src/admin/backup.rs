@@ -7,8 +7,8 @@
 //! connection ends.
 
 use super::socket_protocol::{self, OperatorRequestError, UnixSocketPath};
-use crate::health::readiness_faults::{ActiveReadinessFaults, ReadinessFault};
 use blockraft_api::ClusterStatus;
+use blockraft_pipeline::observe::{ActiveReadinessFaults, ReadinessFault};
 use blockraft_primitives::{MemberChainKind, MemberMode, limits::OPERATOR_REQUEST_BYTES_MAX};
 use blockraft_storage::{
     Store,

@@ -4,19 +4,20 @@
 //! callers within a fifth of a second share one.
 
 use super::transaction_blocks::TransactionBlockSearch;
-use crate::{
-    blocks::{producer::BlockProducerHandle, remote_execution_worker::WorkUnitExecutorHandle},
-    chain::ReplicatedChain,
-    clock::BlockTimestampClock,
-    peers::{
-        MalformedMessageError, PeerClient, PeerMessageKind, PeerRequestError, TypedPeerRequest,
-        wire_messages,
-    },
-};
 use alloy_primitives::{B256, U64};
 use blockraft_api::{
     BlockBuildReport, BlockReport, ClusterReport, ClusterStatus, MemberReport, NodeReport,
     NodeStatus, PartitionMapReport, QueueLengthReport, TxSubmission, TxTimeline,
+};
+use blockraft_pipeline::{
+    chain::ReplicatedChain,
+    clock::BlockTimestampClock,
+    execute::WorkUnitExecutorHandle,
+    peers::{
+        MalformedMessageError, PeerClient, PeerMessageKind, PeerRequestError, TypedPeerRequest,
+        wire_messages,
+    },
+    propose::BlockProducerHandle,
 };
 use blockraft_primitives::{
     NodeId,
@@ -501,18 +502,18 @@ mod tests {
 
     #[test]
     fn member_report_wire_format_is_stable() {
-        wire_messages::assert_golden_bytes(
+        blockraft_test_support::assert_golden_bytes(
             PeerMessageKind::Report,
             "node_request",
             &NodeReportRequest { blocks_from: 300 }.encode(),
         );
         let timeline = TxTimelineRequest(B256::repeat_byte(7));
-        wire_messages::assert_golden_bytes(
+        blockraft_test_support::assert_golden_bytes(
             PeerMessageKind::Report,
             "timeline_request",
             &timeline.encode(),
         );
-        wire_messages::assert_golden_bytes(
+        blockraft_test_support::assert_golden_bytes(
             PeerMessageKind::Report,
             "node_response",
             &wire_messages::to_json(&node_response(3, &[(1, 8)])),

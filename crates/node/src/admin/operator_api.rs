@@ -2,20 +2,20 @@
 //! use it. A connection carries one request and its response, each a line of JSON.
 
 pub use super::socket_protocol::{OperatorRequestError, UnixSocketPath};
-pub use crate::follow::ChainTakeOverReport;
+pub use blockraft_external_blocks::follow::ChainTakeOverReport;
 
 use super::{
     backup::BackupService,
     socket_protocol::{OperatorRequest, encode_json_line},
 };
-use crate::{
-    follow::FollowService,
-    health::peer_monitor::PeerMonitor,
-    membership::changes::{self, MembershipCommand, MembershipCommandResponse},
-    settings::{self, ClusterSettings, SettingsService},
-};
 use alloy_primitives::B256;
 use blockraft_api::ClusterStatus;
+use blockraft_cluster::{
+    health::PeerMonitor,
+    membership::{MembershipCommand, MembershipCommandResponse, changes},
+    settings::{self, ClusterSettings, SettingsService},
+};
+use blockraft_external_blocks::follow::FollowService;
 use blockraft_primitives::limits::{OPERATOR_REQUEST_BYTES_MAX, OPERATOR_REQUEST_COUNT_MAX};
 use futures::stream::{FuturesUnordered, StreamExt};
 use serde::de::DeserializeOwned;

@@ -1,7 +1,7 @@
 //! The path, the requests and the client errors of the operator's socket.
 
-use crate::{membership::changes, settings};
 use alloy_primitives::{B64, B256};
+use blockraft_cluster::{membership::changes, settings};
 use serde::{Deserialize, Serialize};
 use std::{
     io,
@@ -24,7 +24,7 @@ pub(super) enum OperatorRequest {
     /// [`settings::SettingsCommandResponse`].
     Settings(settings::ClusterSettingsCommand),
     /// Stops following the upstream and takes its chain over, optionally at a given block. The
-    /// response is a [`crate::follow::ChainTakeOverReport`] or the reason for a refusal.
+    /// response is a [`blockraft_external_blocks::follow::ChainTakeOverReport`] or the reason for a refusal.
     TakeOver(Option<B256>),
     /// Reports this member's local view of the cluster. The response is a
     /// [`blockraft_api::ClusterStatus`].

@@ -1,15 +1,15 @@
 //! The base state of a persistent fork: logs fetched values, and relays upstream calls for members
 //! that have no upstream.
 
-use crate::{
-    PersistentForkOptions,
+use crate::config::PersistentForkOptions;
+use alloy_primitives::U64;
+use blockraft_pipeline::{
     chain::ReplicatedChain,
     peers::{
         LeaderRequest, MalformedMessageError, PeerClient, PeerMessageKind, TypedPeerRequest,
         wire_messages,
     },
 };
-use alloy_primitives::U64;
 use blockraft_primitives::{
     ForkBaseValue, LogEntry,
     limits::{FORK_BASE_VALUES_ENTRY_BYTES, NO_LEADER_TIMEOUT_MS, UPSTREAM_REQUEST_COUNT_MAX},
@@ -260,17 +260,17 @@ mod tests {
             key: B256::repeat_byte(1),
             bytes: vec![2].into(),
         }]);
-        wire_messages::assert_golden_bytes(
+        blockraft_test_support::assert_golden_bytes(
             PeerMessageKind::BaseValues,
             "request",
             &values.encode(),
         );
-        wire_messages::assert_golden_bytes(
+        blockraft_test_support::assert_golden_bytes(
             PeerMessageKind::BaseValues,
             "response",
             &wire_messages::to_postcard(&Some(7_u64)),
         );
-        wire_messages::assert_golden_bytes(
+        blockraft_test_support::assert_golden_bytes(
             PeerMessageKind::Upstream,
             "request",
             &UpstreamRelayRequest(vec![UpstreamCall::new("eth_chainId", json!([]))]).encode(),
@@ -282,7 +282,11 @@ mod tests {
             reason: String::new(),
         };
         let response = wire_messages::to_json(&[Ok(result), Err(refused)]);
-        wire_messages::assert_golden_bytes(PeerMessageKind::Upstream, "response", &response);
+        blockraft_test_support::assert_golden_bytes(
+            PeerMessageKind::Upstream,
+            "response",
+            &response,
+        );
         assert_eq!(
             UpstreamRelayRequest::decode_response(response).unwrap()[0].as_ref().unwrap().get(),
             r#""0x1""#

@@ -1,10 +1,8 @@
 //! Limits the depth of a revert to what a majority of the voters can apply, and to blocks that can
 //! be built on.
 
-use crate::{
-    health::{majority_unwind_depth, retained_state_range::StateHistoryRange},
-    peers::PeerClient,
-};
+use blockraft_cluster::health::{StateHistoryRange, majority_unwind_depth};
+use blockraft_pipeline::peers::PeerClient;
 use blockraft_primitives::{DevelopmentCommand, limits::DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX};
 use blockraft_storage::Store;
 

@@ -6,8 +6,9 @@ use super::{
     read_raft_log_summary, repair_state, repair_state_by_reexecution, repair_state_from_peer,
     scrub_state,
 };
-use crate::{NodeServicesConfig, blocking_task::run_blocking_task, offline::OfflineError};
+use crate::{config::NodeServicesConfig, offline::OfflineError};
 use blockraft_membership::PeerAddressHistory;
+use blockraft_pipeline::run_blocking_task;
 use blockraft_primitives::node_number_from_raft_id;
 use blockraft_storage::{MarkerFile, StorageError, state_transfer};
 use std::{collections::BTreeSet, path::Path, thread, time::Duration};

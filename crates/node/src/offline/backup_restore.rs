@@ -1,15 +1,12 @@
 //! Restores a data directory from a backup, as the first member of a new cluster.
 
-use crate::{
-    chain::trie,
-    membership::{
-        bootstrap::assign_new_raft_id,
-        split_brain::{advance_mark_if_unused, current_usage_mark},
-    },
-    offline::OfflineError,
-};
+use crate::offline::OfflineError;
 use alloy_consensus::Transaction as _;
+use blockraft_cluster::membership::{
+    advance_mark_if_unused, assign_new_raft_id, current_usage_mark,
+};
 use blockraft_membership::ClientActivityCounters;
+use blockraft_pipeline::state_root;
 use blockraft_primitives::{ClusterGenesis, NodeId};
 use blockraft_raft::{MemberAddresses, applied_cluster_members, force_single_member_cluster};
 use blockraft_storage::{
@@ -140,7 +137,7 @@ pub fn restore_from_backup(
         if !has_rules {
             verify_chain_id(staged.store())?;
         }
-        trie::build_trie_table(staged.store())?;
+        state_root::build_trie_table(staged.store())?;
         let applied = staged.store().applied_position();
         store.install_generation(staged)?;
         force_single_member_cluster(

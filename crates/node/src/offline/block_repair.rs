@@ -1,12 +1,11 @@
 //! Repairs the stored blocks of a stopped data directory.
 
 use super::{MaintenanceStore, RepairSourcePeer};
-use crate::{
-    blocking_task::run_blocking_task,
-    maintenance::block_storage::{FetchBlocksRequest, block_fetch_channel, serve_block_requests},
-    offline::OfflineError,
-    peers,
+use crate::offline::OfflineError;
+use blockraft_cluster::maintenance::{
+    FetchBlocksRequest, block_fetch_channel, serve_block_requests,
 };
+use blockraft_pipeline::{peers, run_blocking_task};
 use blockraft_raft::{PeerTransport, PeerTransportConfig, TaskSpawner, TransportSecurity};
 
 /// Repairs the blocks and the index that a scrub has found damaged. The blocks are fetched from a

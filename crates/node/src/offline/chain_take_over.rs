@@ -1,8 +1,9 @@
 //! Takes over the chain of a stopped data directory: the blocks above its head become the cluster's
 //! own.
 
-use crate::{chain::read_only_mode::is_read_only_chain, follow::settings_retained_by_take_over};
 use alloy_primitives::B256;
+use blockraft_external_blocks::follow::settings_retained_by_take_over;
+use blockraft_pipeline::modes::is_read_only_chain;
 use blockraft_primitives::{
     LastFollowedBlock, ReplicatedBlockSource, StateMachineUpdate, StoredClusterSettings,
     node_number_from_raft_id,

@@ -3,8 +3,10 @@
 //! Each member gets the same state and the same membership entry, already applied. So the cluster
 //! starts with all of its voters, and none knows an address of the cluster that was saved.
 
-use crate::{chain::trie, membership::bootstrap::random_raft_id, offline::OfflineError};
+use crate::offline::OfflineError;
 use alloy_primitives::B256;
+use blockraft_cluster::membership::random_raft_id;
+use blockraft_pipeline::state_root;
 use blockraft_primitives::{
     AppliedLogPosition, ClusterGenesis, NodeId, StateMachineUpdate, node_number_from_raft_id,
 };
@@ -58,7 +60,7 @@ impl RestoredCluster {
 
         let store = Store::open(staging.path())?;
         let staged = store.stage_backup(backup, progress)?;
-        trie::build_trie_table(staged.store())?;
+        state_root::build_trie_table(staged.store())?;
         let saved = staged.store().applied_position();
         store.install_generation(staged)?;
 

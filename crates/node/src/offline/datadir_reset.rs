@@ -1,11 +1,10 @@
 //! Resets a data directory whose chain is being abandoned.
 
 use super::auto_repair::retry_while_locked;
-use crate::{
-    blocking_task::run_blocking_task, membership::split_brain::advance_mark_if_unused,
-    offline::OfflineError,
-};
+use crate::offline::OfflineError;
+use blockraft_cluster::membership::advance_mark_if_unused;
 use blockraft_membership::ClientActivityCounters;
+use blockraft_pipeline::run_blocking_task;
 use blockraft_storage::Store;
 use std::path::Path;
 

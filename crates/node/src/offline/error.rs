@@ -1,7 +1,8 @@
 //! The errors of operations on a stopped data directory.
 
-use crate::{chain_error::ChainError, membership::error::MemberStartError};
+use blockraft_cluster::membership::MemberStartError;
 use blockraft_execution::ExecutionError;
+use blockraft_pipeline::ChainError;
 use blockraft_primitives::{GenesisError, NodeId, StateReadError};
 use blockraft_raft::{MembershipChangeError, RaftError};
 use blockraft_replica::ReplicaError;

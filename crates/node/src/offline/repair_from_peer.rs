@@ -4,11 +4,9 @@ use super::{
     MaintenanceStore, ShardRebuildSource, StateRepairReport, StateScrubProgress, StateScrubReport,
     shard_rebuild::{repair_state_with, roll_forward_from_log},
 };
-use crate::{
-    compat::unsupported_release,
-    offline::OfflineError,
-    peers::state_download::{self, PeerStateSource},
-};
+use crate::offline::OfflineError;
+use blockraft_cluster::compat::unsupported_release;
+use blockraft_pipeline::peers::{PeerStateSource, state_download};
 use blockraft_primitives::node_number_from_raft_id;
 use blockraft_raft::{PeerTransport, PeerTransportConfig, TaskSpawner, TransportSecurity};
 use blockraft_storage::state_transfer::{self, StateTransferRequest};

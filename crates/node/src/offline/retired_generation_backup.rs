@@ -1,11 +1,13 @@
 //! Turns a retired generation into a backup.
 
 use crate::{
-    PersistentForkOptions,
-    chain::{self, ChainOptions, ReplicatedChain, persister::PersistBacklogLimit, trie},
-    chain_error::ChainError,
-    development::fork_base::ForkBaseTask,
-    offline::OfflineError,
+    config::PersistentForkOptions, development::fork_base::ForkBaseTask, offline::OfflineError,
+};
+use blockraft_pipeline::{
+    ChainError,
+    apply::PersistBacklogLimit,
+    chain::{self, ChainOptions, ReplicatedChain},
+    state_root,
 };
 use blockraft_primitives::{LogEntry, RaftLogPosition};
 use blockraft_raft::{
@@ -86,7 +88,7 @@ fn apply_remaining_log(store: &Store) -> Result<(), OfflineError> {
     }
     let local = LocalBlockOptions::default();
     let options = ChainOptions { local, threads: None };
-    let trie_memory_bytes = trie::default_trie_memory_bytes();
+    let trie_memory_bytes = state_root::default_trie_memory_bytes();
     let backlog_limit = PersistBacklogLimit::new(trie_memory_bytes);
     let chain = chain::open_chain(store.clone(), options, trie_memory_bytes)?;
     chain.set_fork_backend(base);

@@ -3,9 +3,10 @@
 use super::{
     DataCorruptionReport, MaintenanceStore, StateScrubProgress, StateScrubReport, scrub_state,
 };
-use crate::{chain_error::ChainError, offline::OfflineError};
+use crate::offline::OfflineError;
 use alloy_consensus::Header;
 use blockraft_execution::execute_block;
+use blockraft_pipeline::ChainError;
 use blockraft_primitives::{LogEntry, SealedBlock, StateDiff};
 use blockraft_replica::ReplicaError;
 use blockraft_storage::state_transfer;

@@ -6,18 +6,16 @@ use super::{
     locate_state_damage, repair_state, repair_state_by_reexecution, repair_state_from_peer,
     restore_from_backup, scrub_state,
 };
-use crate::chain::{
-    state_transfer_donor::StateTransferDonorService,
-    tests::{ChainTestHarness, open_test_chain},
-};
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, U256, keccak256};
+use blockraft_pipeline::replicate::StateTransferDonorService;
 use blockraft_primitives::{MemoryState, NodeId, StateReader};
 use blockraft_raft::{
     MemberAddresses, PeerHandlerError, PeerRequestHandler, PeerTrafficClass, PeerTransport,
     PeerTransportConfig, TaskSpawner, TransportSecurity,
 };
 use blockraft_storage::{NodeIdentity, Store, state_transfer::backup};
+use blockraft_test_chain::{ChainTestHarness, open_test_chain};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use std::{

@@ -5,57 +5,47 @@ use super::{
     raft::{RaftService, RestoredChainMarker},
 };
 use crate::{
-    NodeServicesConfig,
     admin::{
         backup::BackupService,
         cluster_report::ClusterReporter,
         operator_api::{self, OperatorRequestHandler},
     },
-    blocks::producer_fitness::ProducerFitness,
-    blocks::{
-        kzg_trusted_setup,
-        producer::{BlockProducerHandle, BlockProducerOptions, BlockProducerTask},
-        remote_execution_worker::{WorkUnitExecutor, WorkUnitExecutorHandle},
-        tx_gateway::TransactionGateway,
-    },
-    chain::{BlockBuilder, ReplicatedChain, persister::PersistenceService, read_only_mode},
+    config::NodeServicesConfig,
     development::{DevCommandService, LocalLoadActivity},
-    engine::{EngineApiTask, PayloadExecutor},
     error::NodeError,
-    external_work_units::ExternalBlockWorker,
-    follow::{FollowService, UpstreamFollowTask, UpstreamSources},
-    health::{
-        cluster_status::ClusterStatusTask, leader_fitness::LeaderFitness,
-        peer_monitor::PeerMonitor, readiness_faults::ActiveReadinessFaults,
-    },
-    maintenance::{
-        block_storage::BlockMaintenanceTask,
-        execution_audit::audit_blocks,
-        state_scrub::{StateScrubTask, StateScrubThrottle},
-    },
-    membership::error::ChainAbandoned,
-    membership::{
-        bootstrap::ClusterBootstrapTask,
-        discovery_handshake::PeerAddressAnnouncer,
-        leader_discovery::LeaderDiscoveryTask,
-        reconcile::MembershipReconciler,
-        split_brain::{SplitBrainDetector, is_cluster_built_chain},
-    },
-    peers::PeerClient,
-    replay::BlockReplayService,
-    settings::SettingsService,
-    sharing::{
-        cluster_watcher::SchedulerEventSource, execution_distributor::ExecutionDistributor,
-        sender_recovery::SenderRecoveryService,
-    },
-    state_sync::{
-        leadership_id_backfill::record_leaderships, minority_chain::MinorityChainShutdownTask,
-        transfer::StateTransferTask,
-    },
 };
 use blockraft_api::{ClusterStatus, TxSubmission};
+use blockraft_cluster::{
+    health::{ClusterStatusTask, LeaderFitness, PeerMonitor},
+    maintenance::{BlockMaintenanceTask, StateScrubTask, StateScrubThrottle, audit_blocks},
+    membership::{
+        ChainAbandoned, ClusterBootstrapTask, LeaderDiscoveryTask, MembershipReconciler,
+        PeerAddressAnnouncer, SplitBrainDetector, is_cluster_built_chain,
+    },
+    settings::SettingsService,
+    state_sync::{MinorityChainShutdownTask, StateTransferTask, record_leaderships},
+};
 use blockraft_execution::TxTimeoutWatchdog;
+use blockraft_external_blocks::{
+    ExternalBlockWorker,
+    engine::{EngineApiTask, PayloadExecutor},
+    follow::{FollowService, UpstreamFollowTask, UpstreamSources},
+    replay::BlockReplayService,
+};
 use blockraft_membership::ClientActivityCounters;
+use blockraft_pipeline::{
+    accept::{SenderRecoveryService, TransactionGateway, kzg_trusted_setup},
+    apply::PersistenceService,
+    chain::ReplicatedChain,
+    execute::{
+        ExecutionDistributor, SchedulerEventSource, WorkUnitExecutor, WorkUnitExecutorHandle,
+    },
+    modes::read_only,
+    observe::ActiveReadinessFaults,
+    peers::PeerClient,
+    pick::BlockBuilder,
+    propose::{BlockProducerHandle, BlockProducerOptions, BlockProducerTask, ProducerFitness},
+};
 use blockraft_primitives::{
     MemberChainKind, MemberMode, limits::TX_SUBMISSION_QUEUE_LEN_MAX, node_number_from_raft_id,
 };
@@ -460,7 +450,7 @@ impl TaskLauncher<'_> {
             tracing::info!("serving an imported chain in read-only mode");
             self.spawner.spawn_critical(
                 "refusal of transactions",
-                read_only_mode::refuse_all_submissions(submitted),
+                read_only::refuse_all_submissions(submitted),
             );
             return submissions;
         }

@@ -2,25 +2,28 @@
 
 use crate::{
     admin::cluster_report::ClusterReporter,
-    blocks::{producer::BlockProducerHandle, remote_execution_worker::WorkUnitExecutorHandle},
-    chain::ReplicatedChain,
-    compat::unsupported_release,
     development::{DevCommandService, fork_base},
-    follow::FollowService,
-    health::{leader_fitness::LeaderFitness, peer_monitor::PeerMonitor},
-    maintenance::block_storage,
-    membership::{changes, discovery_handshake::PeerAddressAnnouncer},
-    observe::remote_work_totals::WorkForPeersTotals,
-    peers::{
-        MalformedMessageError, PeerClient, PeerMessageKind, TxAdmissionConditions,
-        request_deadline::{PeerDeadlineMessage, encode_clock_response},
-        serve_proposal, serve_read_barrier,
-    },
-    replay::BlockReplayService,
-    settings::SettingsService,
-    sharing::sender_recovery::recover_senders,
 };
 use blockraft_api::{ClusterStatus, RequestDeadline};
+use blockraft_cluster::{
+    compat::unsupported_release,
+    health::{LeaderFitness, PeerMonitor},
+    maintenance::block_storage,
+    membership::{PeerAddressAnnouncer, changes},
+    settings::SettingsService,
+};
+use blockraft_external_blocks::{follow::FollowService, replay::BlockReplayService};
+use blockraft_pipeline::{
+    accept::recover_senders,
+    chain::ReplicatedChain,
+    execute::WorkUnitExecutorHandle,
+    observe::WorkForPeersTotals,
+    peers::{
+        MalformedMessageError, PeerClient, PeerDeadlineMessage, PeerMessageKind,
+        TxAdmissionConditions, encode_clock_response, serve_proposal, serve_read_barrier,
+    },
+    propose::BlockProducerHandle,
+};
 use blockraft_primitives::{NodeId, TxAdmissionBatch, node_number_from_raft_id};
 use blockraft_raft::{PeerHandlerError, PeerRequestHandler, PeerTrafficClass};
 use blockraft_replica::{PeerRequest, PeerResponse};

@@ -1,17 +1,16 @@
 //! Starts a member's consensus layer: the peer transport and Raft on top of it.
 
-use crate::{
-    NodeServicesConfig,
-    blocking_task::run_blocking_task,
-    chain::{
-        ReplicatedChain, persister::PersistenceService, raft_state_machine::ChainRaftApplication,
-        skipped_log_entries::SkippedLogEntryTracker,
-        state_transfer_donor::StateTransferDonorService,
-    },
-    error::NodeError,
-    health::peer_monitor::PeerMonitor,
-    membership::{peer_version_check::PeerVersionFilter, relocation::RelocationTracker},
+use crate::{config::NodeServicesConfig, error::NodeError};
+use blockraft_cluster::{
+    health::PeerMonitor,
+    membership::{PeerVersionFilter, RelocationTracker},
+};
+use blockraft_pipeline::{
+    apply::PersistenceService,
+    chain::ReplicatedChain,
     peers::PeerClient,
+    replicate::{ChainRaftApplication, SkippedLogEntryTracker, StateTransferDonorService},
+    run_blocking_task,
 };
 use blockraft_primitives::limits::RAFT_LOG_BYTES_MAX;
 use blockraft_raft::{

@@ -1,16 +1,7 @@
 //! The node's side of the interface to its RPC server.
 
 use super::background_tasks::NodeTaskHandles;
-use crate::{
-    admin::cluster_report::ClusterReporter,
-    chain::{BlockBuilder, ReplicatedChain},
-    chain_error::ChainError,
-    development::DevCommandService,
-    follow::FollowService,
-    peers::{LeaderRequestError, PeerClient},
-    replay::BlockReplayService,
-    sharing::execution_distributor::ExecutionDistributor,
-};
+use crate::{admin::cluster_report::ClusterReporter, development::DevCommandService};
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, U256};
 use blockraft_api::{
@@ -19,6 +10,14 @@ use blockraft_api::{
     RpcBackend, RpcBackendError, RpcContext, TxTimeline, VisibleLogPosition, async_trait,
 };
 use blockraft_execution::BlockAttributes;
+use blockraft_external_blocks::{follow::FollowService, replay::BlockReplayService};
+use blockraft_pipeline::{
+    ChainError,
+    chain::ReplicatedChain,
+    execute::ExecutionDistributor,
+    peers::{LeaderRequestError, PeerClient},
+    pick::BlockBuilder,
+};
 use blockraft_primitives::{
     AccountProof, BlockTiming, ClusterOptions, DevelopmentCommand, DevelopmentCommandOutcome,
     LoadId, MemberChainKind, MemberMode, NodeId, SealedBlock, StateDiff, StateReadError,
@@ -131,7 +130,7 @@ impl RpcBackend for NodeRpcBackend {
     }
 
     fn unix_seconds(&self) -> u64 {
-        crate::clock::unix_now_seconds()
+        blockraft_pipeline::clock::unix_now_seconds()
     }
 
     fn account_proof(
@@ -316,7 +315,7 @@ impl DevelopmentBackend for DevelopmentRpcBackend {
     }
 
     fn chain_instance_id(&self) -> u64 {
-        crate::settings::chain_instance_id(&self.chain, &self.service.peers)
+        blockraft_cluster::settings::chain_instance_id(&self.chain, &self.service.peers)
     }
 
     fn fork_backend(&self) -> Option<ForkBackend> {

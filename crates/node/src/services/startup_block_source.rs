@@ -1,7 +1,7 @@
 //! Decides at start-up what a node does with an imported chain that another cluster has taken over:
 //! it either follows that cluster, or continues the chain itself.
 
-use crate::{NodeServicesConfig, error::NodeError};
+use crate::{config::NodeServicesConfig, error::NodeError};
 use blockraft_primitives::{ReplicatedBlockSource, StateMachineUpdate, StoredClusterSettings};
 use blockraft_storage::Store;
 use std::sync::Arc;

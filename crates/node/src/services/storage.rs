@@ -1,15 +1,14 @@
 //! Starts a member's storage: the store, the chain and the write-behind thread.
 
 use super::startup_block_source::resolve_inherited_take_over;
-use crate::{
-    NodeServicesConfig,
-    chain::{
-        self, BlockBuilder, ChainOptions, ReplicatedChain, persister::PersistenceService, trie,
-    },
-    chain_error::ChainError,
-    development::fork_base::ForkBaseTask,
-    error::NodeError,
-    membership::bootstrap::{check_configured_members, renew_raft_id_if_needed},
+use crate::{config::NodeServicesConfig, development::fork_base::ForkBaseTask, error::NodeError};
+use blockraft_cluster::membership::{check_configured_members, renew_raft_id_if_needed};
+use blockraft_pipeline::{
+    ChainError,
+    apply::PersistenceService,
+    chain::{self, ChainOptions, ReplicatedChain},
+    pick::BlockBuilder,
+    state_root,
 };
 use blockraft_primitives::{
     MemberMode, limits::ENGINE_REORG_BLOCK_COUNT_MAX, node_number_from_raft_id,
@@ -136,7 +135,7 @@ fn check_block_source(config: &NodeServicesConfig, store: &Store) -> Result<(), 
 
 /// Returns the memory limit of the state trie.
 fn trie_memory_bytes(config: &NodeServicesConfig) -> usize {
-    config.storage.trie_memory_bytes.unwrap_or_else(trie::default_trie_memory_bytes)
+    config.storage.trie_memory_bytes.unwrap_or_else(state_root::default_trie_memory_bytes)
 }
 
 /// Opens the store, once no other process uses the directory any more.
@@ -209,7 +208,7 @@ impl BlockPersistenceHandle {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chain::tests::ChainTestHarness;
+    use blockraft_test_chain::ChainTestHarness;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn startup_waits_for_the_directory_lock_with_a_timeout() {

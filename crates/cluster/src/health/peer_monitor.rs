@@ -1,0 +1,361 @@
+//! The task that polls the other members, records their responses in the [`PeerTable`], and
+//! publishes the resulting faults and peer exclusions.
+//!
+//! All members are probed once a second; that is a *round*. The leader is also probed in between,
+//! because readiness needs it.
+
+use super::{
+    peer_table::{PeerTable, PeerVersionCompatibility},
+    probe::{HealthProbe, HealthProbeDetails, MemberHealthResponse, PeerClockAndLeaderFitness},
+    supported_features::ReleaseCapabilities,
+    sync_state::{LEADER_RESPONSE_TTL, LeaderProgressResponse, MemberSyncProgress},
+};
+use blockraft_api::ChainFollowStatus;
+use blockraft_membership::{ChainDivergenceDetector, PeerClockSample};
+use blockraft_pipeline::{
+    chain::ReplicatedChain,
+    observe::{ActiveReadinessFaults, ReadinessFault},
+    peers::{PeerClient, PeerRequestError},
+};
+use blockraft_primitives::{MemberChainKind, NodeId, node_number_from_raft_id};
+use blockraft_raft::RaftStatus;
+use futures::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::watch,
+    time::{Instant, MissedTickBehavior, sleep_until, timeout},
+};
+
+/// Interval between rounds of health probes, in each of which all members are probed.
+const PROBE_ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between probes of the leader.
+const LEADER_PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between probes of the leader while this member is not in sync.
+const SYNCING_LEADER_PROBE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Probes the other members periodically, and owns the [`PeerTable`] of their responses.
+#[derive(Debug)]
+pub struct PeerMonitor {
+    pub(crate) chain: Arc<ReplicatedChain>,
+    pub kind: MemberChainKind,
+    pub(crate) peers: PeerClient,
+    /// Raft's status. When both are held, the peer table is locked before this is borrowed.
+    pub(crate) raft: watch::Receiver<RaftStatus>,
+    faults: ActiveReadinessFaults,
+    table: Mutex<PeerTable>,
+    /// The start time of the last completed round of probes.
+    pub(crate) last_round_started_at: watch::Sender<Instant>,
+    /// Notified after every poll of the leader, also while there is none.
+    pub(crate) leader_polls: watch::Sender<()>,
+    /// The leader of the majority, if the last round found that a majority holds another chain than
+    /// this member. It is sent after every round.
+    pub(crate) outvoted_by: watch::Sender<Option<NodeId>>,
+}
+
+/// The reason why a health probe of a peer failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HealthProbeError {
+    /// The peer runs a release that is too old to share a cluster with this one.
+    UnsupportedRelease,
+    /// The peer did not respond.
+    NoResponse,
+}
+
+impl PeerMonitor {
+    pub fn new(
+        chain: Arc<ReplicatedChain>,
+        kind: MemberChainKind,
+        peers: PeerClient,
+        faults: ActiveReadinessFaults,
+    ) -> Self {
+        let raft = peers.raft.status();
+        let last_round_started_at = watch::Sender::new(Instant::now());
+        let monitor = Self {
+            chain,
+            kind,
+            peers,
+            raft,
+            faults,
+            table: Mutex::default(),
+            last_round_started_at,
+            leader_polls: watch::Sender::default(),
+            outvoted_by: watch::Sender::default(),
+        };
+        monitor.update_table(|_| {});
+        monitor
+    }
+
+    /// Polls the other members until it is dropped.
+    pub async fn run(self: Arc<Self>) {
+        tokio::join!(self.poll_rounds(), self.track_leader(), self.probe_new_members());
+    }
+
+    /// Returns the status of following an upstream chain, if the leader has reported one.
+    pub fn follow_status(&self) -> Option<ChainFollowStatus> {
+        self.lock_table().follow_status.clone()
+    }
+
+    /// Records the status of following an upstream chain. Called on the leader.
+    pub fn set_follow_status(&self, status: ChainFollowStatus) {
+        self.lock_table().follow_status = Some(status);
+    }
+
+    /// Locks the peer table.
+    pub(crate) fn lock_table(&self) -> MutexGuard<'_, PeerTable> {
+        self.table.lock()
+    }
+
+    /// Probes a peer, and records the features of its release.
+    pub(crate) async fn probe(
+        &self,
+        peer: NodeId,
+        probe: HealthProbe,
+    ) -> Result<(PeerClockAndLeaderFitness, HealthProbeDetails), HealthProbeError> {
+        let sent_at = Instant::now();
+        match self.peers.request(peer, &probe).await {
+            Ok(MemberHealthResponse { condition, details: Some(details) }) => {
+                self.update_table(|table| {
+                    let row = table.row_mut(peer);
+                    row.release =
+                        Some(PeerVersionCompatibility::Supported(details.capabilities.clone()));
+                    row.has_upstream = details.has_upstream;
+                    row.impediments = details.impediments;
+                    row.probed_at = row.probed_at.max(Some(sent_at));
+                    row.reached_at = row.reached_at.max(Some(sent_at));
+                });
+                Ok((condition, details))
+            }
+            Ok(_) | Err(PeerRequestError::Refused(_)) => {
+                self.mark_unsupported(peer, sent_at);
+                Err(HealthProbeError::UnsupportedRelease)
+            }
+            Err(_) => Err(HealthProbeError::NoResponse),
+        }
+    }
+
+    /// Records that, at the given time, a peer ran a release too old to share a cluster with this
+    /// one.
+    pub(crate) fn mark_unsupported(&self, peer: NodeId, at: Instant) {
+        self.update_table(|table| {
+            let row = table.row_mut(peer);
+            row.release = Some(PeerVersionCompatibility::Unsupported);
+            row.probed_at = Some(at);
+        });
+    }
+
+    /// Probes a member, compares its chain with this member's, and records its clock and fitness. A
+    /// new leader waits for a majority's clocks, and therefore also for the comparison with their
+    /// chains.
+    pub(crate) async fn poll_peer(&self, peer: NodeId) {
+        let requested_at = Instant::now();
+        let query = self.start_chain_query();
+        let Ok((condition, details)) =
+            self.probe(peer, HealthProbe::for_chain_point(&query.local_head_at_index)).await
+        else {
+            return self.update_table(|table| {
+                table.comparison.remove_peer(peer);
+                table.clocks.remove_peer(peer);
+            });
+        };
+        let PeerClockAndLeaderFitness { unix_ms, is_fit: is_fit_to_lead, .. } = condition;
+        let sample = PeerClockSample {
+            unix_ms,
+            is_fit_to_lead,
+            sent_at: requested_at,
+            received_at: Instant::now(),
+        };
+        self.update_table(|table| {
+            let confirmed_at = details.leads.then_some(requested_at);
+            self.compare_peer_chain(table, peer, query, details.chain_report(), confirmed_at);
+            table.clocks.record(peer, sample);
+        });
+    }
+
+    async fn poll_rounds(&self) {
+        let mut ticker = tokio::time::interval(PROBE_ROUND_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticker.tick().await;
+            let started_at = Instant::now();
+            let members = other_member_ids(&self.raft.borrow());
+            join_all(members.into_iter().map(|member| self.poll_peer(member))).await;
+            let inquiry = self.update_table(|table| {
+                let raft = self.raft.borrow().clone();
+                table.prune(&raft, Instant::now());
+                table.comparison.end_probe_round(
+                    &raft.membership_view(),
+                    &raft.conflicting_voters,
+                    self.local_chain_point(),
+                )
+            });
+            self.last_round_started_at.send_replace(started_at);
+            let verdict = match inquiry {
+                Some(inquiry) => self.run_inquiry(inquiry).await,
+                None => None,
+            };
+            self.outvoted_by.send_replace(verdict);
+        }
+    }
+
+    /// Checks the release of each new member without waiting for the next round.
+    async fn probe_new_members(&self) {
+        let mut raft = self.raft.clone();
+        let mut known = other_member_ids(&raft.borrow());
+        while raft.wait_for(|status| other_member_ids(status) != known).await.is_ok() {
+            let before = std::mem::replace(&mut known, other_member_ids(&raft.borrow()));
+            let added = known.iter().filter(|member| !before.contains(member));
+            let probes: Vec<_> = added.map(|id| self.probe(*id, HealthProbe::default())).collect();
+            join_all(probes).await;
+        }
+    }
+
+    /// Polls whichever member leads. A new leader is polled at once, because this member is not
+    /// ready before its response.
+    async fn track_leader(&self) {
+        let mut raft = self.raft.clone();
+        loop {
+            let leader = raft.borrow().leader;
+            self.lock_table()
+                .sync
+                .set_leader(leader, MemberSyncProgress::from_store(&self.chain.store));
+            let replaced = async { raft.wait_for(|now| now.leader != leader).await.is_ok() };
+            tokio::select! {
+                () = self.poll_leader_forever(leader) => {}
+                is_running = replaced => if !is_running { return },
+            }
+        }
+    }
+
+    async fn poll_leader_forever(&self, leader: Option<NodeId>) {
+        loop {
+            let requested_at = Instant::now();
+            if let Some(leader) = leader {
+                self.poll_leader(leader, requested_at).await;
+            }
+            self.leader_polls.send_replace(());
+            let is_in_sync = self.lock_table().sync.is_in_sync(Instant::now());
+            let interval =
+                if is_in_sync { LEADER_PROBE_INTERVAL } else { SYNCING_LEADER_PROBE_INTERVAL };
+            sleep_until(requested_at + interval).await;
+        }
+    }
+
+    /// Records the leader's position, provided that a majority confirms its leadership.
+    async fn poll_leader(&self, leader: NodeId, requested_at: Instant) -> Option<()> {
+        if leader == self.peers.local_id() {
+            let stored = self.chain.current_chain_point();
+            let committed =
+                timeout(LEADER_RESPONSE_TTL, self.peers.raft.read_barrier()).await.ok()?.ok()?;
+            let last_index = self.raft.borrow().last_log_index.unwrap_or(0).max(committed);
+            self.chain.head_journal.lock().record_if_at_log_end(stored, last_index);
+            let position = MemberSyncProgress::from_store(&self.chain.store);
+            self.lock_table().sync.record_response(
+                LeaderProgressResponse { leader, requested_at, position },
+                position,
+            );
+            return Some(());
+        }
+        let query = self.start_chain_query();
+        let probe = HealthProbe {
+            is_for_readiness: true,
+            ..HealthProbe::for_chain_point(&query.local_head_at_index)
+        };
+        let (_, details) = self.probe(leader, probe).await.ok()?;
+        details.leads.then(|| {
+            self.update_table(|table| {
+                self.compare_peer_chain(
+                    table,
+                    leader,
+                    query,
+                    details.chain_report(),
+                    Some(requested_at),
+                );
+                table.follow_status = details.follow;
+            })
+        })
+    }
+
+    /// Modifies the peer table, and publishes the resulting set of excluded peers and faults before
+    /// the lock is released.
+    pub(crate) fn update_table<T>(&self, change: impl FnOnce(&mut PeerTable) -> T) -> T {
+        let mut table = self.lock_table();
+        let result = change(&mut table);
+        self.publish_exclusions(&mut table);
+        self.peers.raft.set_peer_state_comparisons(table.comparison.peer_state_comparisons());
+        let faults = chain_comparison_faults(&table.comparison, &self.raft.borrow());
+        for (fault, message) in faults {
+            if self.faults.set(fault, message.clone())
+                && fault == ReadinessFault::LeaderChainDiffers
+            {
+                tracing::error!("TWO CHAINS: {}", message.unwrap_or_default());
+            }
+        }
+        result
+    }
+
+    /// Compares every member's features, including this one's, with those that the log requires.
+    fn publish_exclusions(&self, table: &mut PeerTable) {
+        let settings = self.chain.store.settings();
+        if table.required_features.0 != settings.stored_form().index {
+            let needed = ReleaseCapabilities::required_by_settings(settings.stored_form());
+            table.set_required_features(settings.stored_form().index, needed);
+            let fault = ReleaseCapabilities::local()
+                .missing_features(&table.required_features.1)
+                .map(|missing| {
+                    format!(
+                        "this release does not support {missing}, which the chain needs: install a \
+                         newer release"
+                    )
+                });
+            self.faults.set(ReadinessFault::MissingFeatures, fault);
+        }
+        let excluded = table.compute_exclusions();
+        if excluded == table.excluded {
+            return;
+        }
+        for (_, reason) in excluded.iter().filter(|(id, _)| !table.excluded.contains_key(id)) {
+            tracing::error!("{reason}");
+        }
+        self.peers.transport.set_excluded_members(excluded.keys().copied().collect());
+        table.excluded = excluded;
+    }
+}
+
+/// Returns the ids of the other members.
+fn other_member_ids(raft: &RaftStatus) -> Vec<NodeId> {
+    raft.members.iter().map(|member| member.id).filter(|id| *id != raft.id).collect()
+}
+
+/// Returns the faults that depend on the comparison of chains, each with its message if it is
+/// active.
+fn chain_comparison_faults(
+    comparison: &ChainDivergenceDetector,
+    raft: &RaftStatus,
+) -> [(ReadinessFault, Option<String>); 3] {
+    let quarantine = "this node's Raft log conflicts with a leader's, so it neither acknowledges \
+                      entries nor votes until a majority confirms one of the logs: start the \
+                      members that are down";
+    let differs = |found: Option<(NodeId, u64)>, consequence: &str| {
+        let (node, number) = found.map(|(id, number)| (node_number_from_raft_id(id), number))?;
+        Some(format!(
+            "this node's chain differs from node {node}'s at or before block {number}, and {consequence}"
+        ))
+    };
+    let unconfirmed =
+        "no majority has confirmed this node's chain: start the members that are down";
+    [
+        (ReadinessFault::Quarantined, raft.is_quarantined.then(|| quarantine.to_owned())),
+        (
+            ReadinessFault::ContestedChain,
+            differs(
+                comparison.diverged_voter_without_majority(&raft.membership_view()),
+                unconfirmed,
+            ),
+        ),
+        (
+            ReadinessFault::LeaderChainDiffers,
+            differs(comparison.diverged_leader(&raft.membership_view()), "that node is the leader"),
+        ),
+    ]
+}

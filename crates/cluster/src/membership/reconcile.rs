@@ -1,0 +1,185 @@
+//! Automatic membership reconciliation on the leader. It completes interrupted changes, readmits
+//! machines that have lost their log, promotes them in place of their former ids, and records
+//! changed addresses.
+
+use crate::membership::{
+    changes::CHANGE_COMMIT_TIMEOUT, discovery_handshake::PeerAddressAnnouncer,
+};
+use blockraft_membership::{
+    AutomaticMembershipChange, RejoinDecision, decide_rejoin, is_member_unresponsive,
+    next_membership_change,
+};
+use blockraft_primitives::{NodeId, node_number_from_raft_id};
+use blockraft_raft::{
+    MembershipChangeError, PeerTransport, RaftMemberStatus, RaftNode, RaftStatus,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::time::{sleep, timeout};
+
+/// Interval between membership checks.
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The task that reconciles the membership while this member leads.
+pub struct MembershipReconciler {
+    raft: RaftNode,
+    transport: PeerTransport,
+    introducer: Arc<PeerAddressAnnouncer>,
+    /// Members that were found at their address in the membership, although `--members` names
+    /// another one.
+    verified_addresses: BTreeSet<NodeId>,
+    /// The last refusal that was logged for each node, by its number.
+    logged_refusals: BTreeMap<u64, String>,
+}
+
+impl MembershipReconciler {
+    pub fn new(
+        raft: RaftNode,
+        transport: PeerTransport,
+        introducer: Arc<PeerAddressAnnouncer>,
+    ) -> Self {
+        Self {
+            raft,
+            transport,
+            introducer,
+            verified_addresses: BTreeSet::new(),
+            logged_refusals: BTreeMap::new(),
+        }
+    }
+
+    /// Runs membership reconciliation until the future is dropped.
+    pub async fn run(mut self) {
+        loop {
+            sleep(RECONCILE_INTERVAL).await;
+            let status = self.raft.status().borrow().clone();
+            if !status.is_leader() || status.is_isolated {
+                self.verified_addresses.clear();
+                continue;
+            }
+            if let Err(error) = self.reconcile(&status).await {
+                // Leadership was lost or the change is in progress; the next check will retry if
+                // needed.
+                tracing::debug!(%error, "an automatic membership change failed; the leader will retry it if it is still needed");
+            }
+        }
+    }
+
+    async fn reconcile(&mut self, status: &RaftStatus) -> Result<(), MembershipChangeError> {
+        match next_membership_change(&status.membership_view()) {
+            Some(AutomaticMembershipChange::LeaveJointConsensus) => {
+                tracing::info!("completing an interrupted membership change");
+                return wait_for_commit(self.raft.complete_membership_change()).await;
+            }
+            Some(AutomaticMembershipChange::ReplaceVoter { id, replaces }) => {
+                wait_for_commit(self.raft.promote_learner(id, replaces)).await?;
+                tracing::info!(
+                    node = node_number_from_raft_id(id),
+                    "member has caught up and is promoted to voter"
+                );
+                return Ok(());
+            }
+            None => {}
+        }
+        for member in &status.members {
+            self.update_moved_address(member).await?;
+        }
+        self.readmit_missing_members(status).await
+    }
+
+    /// Looks for a member at the address that it has announced or that `--members` names, unless it
+    /// is where the membership says. An address from before a relocation is replaced even if the
+    /// member is down.
+    async fn update_moved_address(
+        &mut self,
+        member: &RaftMemberStatus,
+    ) -> Result<(), MembershipChangeError> {
+        let configured =
+            self.introducer.configured_members().get(&node_number_from_raft_id(member.id));
+        let configured =
+            configured.filter(|_| !self.verified_addresses.contains(&member.id)).cloned();
+        let expected = self.introducer.take_moved_address(member.id).or_else(|| configured.clone());
+        let Some(expected) = expected.filter(|at| at.raft_addr != member.addresses.raft_addr)
+        else {
+            return Ok(());
+        };
+        let is_at = async |address: &str| {
+            self.transport.identify_node_at(address).await.is_ok_and(|found| found == member.id)
+        };
+        let is_former = self.transport.dial_policy().former.contains(&member.addresses.raft_addr);
+        if is_at(&member.addresses.raft_addr).await {
+            self.verified_addresses.insert(member.id);
+        } else if (is_former && configured.as_ref() == Some(&expected))
+            || is_at(&expected.raft_addr).await
+        {
+            wait_for_commit(self.raft.update_member_addresses(member.id, expected.clone())).await?;
+            let address = &expected.raft_addr;
+            tracing::info!(
+                node = node_number_from_raft_id(member.id),
+                address,
+                "updating the address of a member that has moved"
+            );
+        }
+        Ok(())
+    }
+
+    /// Probes the addresses of missing members for machines that have lost their log.
+    async fn readmit_missing_members(
+        &mut self,
+        status: &RaftStatus,
+    ) -> Result<(), MembershipChangeError> {
+        let mut candidates = Vec::new();
+        for missing in
+            status.members.iter().filter(|m| m.id != status.id && is_member_unresponsive(m))
+        {
+            let number = node_number_from_raft_id(missing.id);
+            candidates.push((number, missing.addresses.clone()));
+            // A member that may only be slow is not replaced by another machine.
+            if missing.is_responsive == Some(false) {
+                candidates.extend(
+                    self.introducer.newcomer_addresses(number).into_iter().map(|at| (number, at)),
+                );
+            }
+        }
+        // Probe concurrently: a dead machine may time out instead of refusing the connection.
+        let found = candidates
+            .iter()
+            .map(|(_, addresses)| self.introducer.exchange_introductions(&addresses.raft_addr));
+        let found = futures::future::join_all(found).await;
+        for ((number, addresses), found) in candidates.into_iter().zip(found) {
+            let Ok(found) = found else { continue };
+            match decide_rejoin(&status.membership_view(), number, &found) {
+                RejoinDecision::AlreadyMember => {}
+                RejoinDecision::Refuse(reason) => {
+                    if self.logged_refusals.insert(number, reason.clone()).as_ref() != Some(&reason)
+                    {
+                        tracing::error!(address = addresses.raft_addr, "{reason}");
+                    }
+                }
+                RejoinDecision::AddLearner { replaces } => {
+                    wait_for_commit(self.raft.add_learner(found.id, addresses, replaces)).await?;
+                    self.introducer.forget_newcomer(found.id);
+                    self.logged_refusals.remove(&number);
+                    tracing::info!(
+                        node = number,
+                        "member's Raft log was reset; replicating the cluster's log to it"
+                    );
+                    // `status` is stale after this change.
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Waits, with a timeout, until a membership change is committed.
+async fn wait_for_commit(
+    change: impl Future<Output = Result<(), MembershipChangeError>>,
+) -> Result<(), MembershipChangeError> {
+    timeout(CHANGE_COMMIT_TIMEOUT, change)
+        .await
+        .unwrap_or(Err(MembershipChangeError::OutcomeUnknown))
+}

@@ -1,8 +1,0 @@
-//! Metrics and timelines recorded by the other modules.
-
-pub(crate) mod block_timeline;
-pub(crate) mod execution_attribution;
-pub(crate) mod pool_lock_timing;
-pub(crate) mod remote_work_totals;
-pub(crate) mod telemetry;
-pub(crate) mod transaction_log;

@@ -1,6 +1,0 @@
-//! Brings this member to the cluster's state when the log cannot: by a state transfer, or by
-//! abandoning its own chain.
-
-pub(crate) mod leadership_id_backfill;
-pub(crate) mod minority_chain;
-pub(crate) mod transfer;

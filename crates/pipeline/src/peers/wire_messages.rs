@@ -1,0 +1,165 @@
+//! The kinds of messages between members, and their encodings. `testdata/wire/` freezes the bytes
+//! of each.
+
+use blockraft_raft::{PeerHandlerError, PeerTrafficClass};
+use bytes::Bytes;
+use serde::{Serialize, de::DeserializeOwned};
+use std::time::Duration;
+
+/// Declares [`PeerMessageKind`] and the list of its variants from one table.
+macro_rules! kinds {
+    ($($(#[$doc:meta])* $name:ident = $byte:literal,)*) => {
+        /// The byte in a frame that selects the responding service. Numbers are never reused. A
+        /// release that lacks a kind refuses its requests.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[repr(u8)]
+        pub enum PeerMessageKind {
+            $($(#[$doc])* $name = $byte,)*
+        }
+
+        impl PeerMessageKind {
+            /// All message kinds that this release knows.
+            pub const ALL: &[Self] = &[$(Self::$name,)*];
+        }
+    };
+}
+
+kinds! {
+    /// A [`blockraft_replica::PeerRequest`], which has its own version and message types.
+    Protocol = 0,
+    /// An operator's change of the membership.
+    Membership = 2,
+    /// The identity and the cluster of a node that may not be a member yet.
+    Introduction = 3,
+    /// A request for stored blocks, from a member whose copies are damaged or missing.
+    Blocks = 12,
+    /// An operator's change of the settings.
+    Settings = 16,
+    /// A probe of a member's clock, fitness, features and chain.
+    Fitness = 32,
+    /// A request for the statistics that the live status page shows.
+    Report = 48,
+    /// A client's JSON-RPC call that only the receiving member can serve.
+    Call = 53,
+    /// A test method's command for a development chain.
+    Development = 64,
+    /// Values read from a fork's upstream, for the leader to append to the log.
+    BaseValues = 65,
+    /// Calls to a fork's upstream, relayed for a member that has no upstream URL.
+    Upstream = 66,
+    /// A block of another chain whose parts the member will be requested to execute.
+    Replay = 67,
+    /// A request to the leader of a cluster that follows another chain.
+    Follow = 68,
+    /// A request of another kind with a client's deadline, or a reading of the receiver's clock.
+    Deadline = 80,
+    /// A transaction for the pool, which the leader refuses if another one has its nonce.
+    UnusedNonce = 81,
+}
+
+impl TryFrom<u8> for PeerMessageKind {
+    type Error = MalformedMessageError;
+
+    fn try_from(byte: u8) -> Result<Self, MalformedMessageError> {
+        let known = Self::ALL.iter().copied().find(|kind| *kind as u8 == byte);
+        known.ok_or_else(|| MalformedMessageError(format!("unknown message kind {byte}")))
+    }
+}
+
+/// A request to another member, with its encoding and that of its response.
+pub trait TypedPeerRequest: Sync {
+    /// The message kind, which selects the responding service.
+    const KIND: PeerMessageKind;
+    /// The decoded response.
+    type Response: Send;
+
+    /// Returns how long to wait for the response.
+    fn timeout(&self) -> Duration;
+
+    /// Returns the plane, that is the connection, that carries the request.
+    fn plane(&self) -> PeerTrafficClass {
+        PeerTrafficClass::Data
+    }
+
+    /// Encodes the request for the wire.
+    fn encode(&self) -> Bytes;
+
+    /// Decodes the response.
+    fn decode_response(bytes: Bytes) -> Result<Self::Response, MalformedMessageError>;
+}
+
+/// The error for bytes that do not decode as the expected message.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct MalformedMessageError(String);
+
+impl MalformedMessageError {
+    /// Wraps a decoder's error.
+    pub fn new(error: impl ToString) -> Self {
+        Self(error.to_string())
+    }
+}
+
+impl From<MalformedMessageError> for PeerHandlerError {
+    fn from(error: MalformedMessageError) -> Self {
+        Self(error.0)
+    }
+}
+
+/// Encodes a message as JSON, to which later releases can add fields.
+pub fn to_json(message: &impl Serialize) -> Bytes {
+    serde_json::to_vec(message).expect("messages are plain data").into()
+}
+
+/// Decodes a message that [`to_json`] encoded.
+pub fn from_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MalformedMessageError> {
+    serde_json::from_slice(bytes).map_err(MalformedMessageError::new)
+}
+
+/// Encodes a message as postcard.
+pub fn to_postcard(message: &impl Serialize) -> Bytes {
+    postcard::to_stdvec(message).expect("messages are plain data").into()
+}
+
+/// Decodes a message that [`to_postcard`] encoded. Trailing bytes are ignored.
+pub fn from_postcard<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MalformedMessageError> {
+    postcard::from_bytes(bytes).map_err(MalformedMessageError::new)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use blockraft_test_support::wire_golden_folder;
+
+    #[test]
+    fn released_message_kinds_keep_their_ids() {
+        use PeerMessageKind::*;
+        let released = [
+            (0, Protocol),
+            (2, Membership),
+            (3, Introduction),
+            (16, Settings),
+            (32, Fitness),
+            (48, Report),
+            (53, Call),
+            (64, Development),
+        ];
+        for (byte, kind) in released {
+            assert_eq!(PeerMessageKind::try_from(byte), Ok(kind));
+        }
+        assert_eq!(
+            PeerMessageKind::try_from(255),
+            Err(MalformedMessageError::new("unknown message kind 255"))
+        );
+    }
+
+    #[test]
+    fn every_message_kind_has_a_golden_file() {
+        let files = std::fs::read_dir(wire_golden_folder()).unwrap();
+        let files: Vec<_> = files.map(|f| f.unwrap().file_name().into_string().unwrap()).collect();
+        for kind in PeerMessageKind::ALL {
+            let prefix = format!("peer_{kind:?}_").to_lowercase();
+            assert!(files.iter().any(|file| file.starts_with(&prefix)), "no file {prefix}*");
+        }
+    }
+}

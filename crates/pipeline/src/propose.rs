@@ -1,0 +1,7 @@
+//! Propose: the leader logs batches of transactions, and the blocks that it has built.
+
+pub(crate) mod fitness;
+pub(crate) mod producer;
+
+pub use fitness::ProducerFitness;
+pub use producer::{BlockProducerHandle, BlockProducerOptions, BlockProducerTask};

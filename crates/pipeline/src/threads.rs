@@ -1,0 +1,5 @@
+//! The thread pools of the steps.
+
+pub(crate) mod block_threads;
+pub(crate) mod lazy_thread_pool;
+pub(crate) mod txpool_threads;
