@@ -127,11 +127,10 @@ impl BlockProposal {
         let base_fee = header.base_fee_per_gas.filter(|fee| *fee < MIN_PROTOCOL_BASE_FEE)?;
         let settings = chain.settings();
         let next_fee = settings.spec().next_base_fee(header).filter(|fee| *fee > base_fee)?;
-        let is_priced_out = |tx: &Transaction| tx.max_fee_per_gas() < next_fee.into();
         let options = NextBlockOptions::new(&settings, &request.local_options, &self.overrides);
         if !settings.spec().rules().mines_empty_blocks_for_waiting_txs
             || options.block_timing().mines_on_demand
-            || !self.block.transactions.iter().any(is_priced_out)
+            || !self.block.transactions.iter().any(|tx| tx.max_fee_per_gas() < next_fee.into())
         {
             return None;
         }
@@ -173,7 +172,7 @@ impl<'a> BlockBuildPlan<'a> {
     pub fn new(
         chain: &impl ChainView,
         request: &'a BlockBuildRequest,
-        cut: TxSelectionLimit,
+        limit: TxSelectionLimit,
     ) -> Result<Self, ReplicaError> {
         // The pool's lock keeps the head, the settings and the overrides at one log index.
         let pool = chain.pool_for_stage(TxPoolLockStage::SelectCandidates);
@@ -183,6 +182,7 @@ impl<'a> BlockBuildPlan<'a> {
         let unapplied_blocks =
             unapplied_blocks_above_head(&request.unapplied_blocks, &head, request.parent_hash)?;
         let parent = unapplied_blocks.last().map_or(&*head, |block| &block.header).clone();
+
         let overrides = TestOverrides::read(chain).after_blocks(unapplied_blocks.len());
         let attributes = next_block_attributes(
             chain,
@@ -197,7 +197,7 @@ impl<'a> BlockBuildPlan<'a> {
         let in_flight = &*request.in_flight_nonces;
         let base_fee =
             next_block_header(spec, &parent, &attributes).base_fee_per_gas.unwrap_or(0).into();
-        let count_max = match cut {
+        let count_max = match limit {
             TxSelectionLimit::First(count) => count,
             TxSelectionLimit::Without(_) => 0,
         };
@@ -208,7 +208,7 @@ impl<'a> BlockBuildPlan<'a> {
         let waits_for_base_fee = pool.waits_for_base_fee(in_flight, base_fee);
 
         let mut dropped = Vec::new();
-        if let TxSelectionLimit::Without(id) = cut
+        if let TxSelectionLimit::Without(id) = limit
             && let Some(tx) = pool.get_by_admission_id(id)
         {
             dropped.push((id, tx.clone(), TransactionDropReason::Poison));
@@ -296,13 +296,15 @@ impl<'a> BlockBuildPlan<'a> {
         let planned =
             self.dropped.iter().map(|(admission_id, tx, reason)| (*admission_id, tx, *reason));
         let mut seen = BTreeSet::new();
-        let (dropped, dropped_transactions): (Vec<_>, Vec<_>) = failed
-            .chain(planned)
-            .filter(|(admission_id, ..)| seen.insert(*admission_id))
-            .map(|(admission_id, tx, reason)| {
-                (DroppedTransaction { admission_id, reason }, tx.clone())
-            })
-            .unzip();
+        let mut dropped = Vec::new();
+        let mut dropped_transactions = Vec::new();
+        for (admission_id, tx, reason) in failed.chain(planned) {
+            let is_new = seen.insert(admission_id);
+            if is_new {
+                dropped.push(DroppedTransaction { admission_id, reason });
+                dropped_transactions.push(tx.clone());
+            }
+        }
         let is_empty = included_indices.is_empty()
             && dropped.is_empty()
             && !self.helps_waiting_transaction(&header);

@@ -35,8 +35,9 @@ impl PartitionOwnerMap {
     /// consecutive account partitions. `members` must not be empty.
     pub fn split_evenly(members: &[NodeId]) -> Self {
         let members = sort_members(members);
-        let owner = |partition: usize| members[partition * members.len() / ACCOUNT_PARTITION_COUNT];
-        Self { epoch: 1, owners: (0..ACCOUNT_PARTITION_COUNT).map(owner).collect() }
+        let owners = (0..ACCOUNT_PARTITION_COUNT)
+            .map(|partition| members[partition * members.len() / ACCOUNT_PARTITION_COUNT]);
+        Self { epoch: 1, owners: owners.collect() }
     }
 
     /// Returns the assignment of account partitions that follows this one when only the `ready`

@@ -1,6 +1,6 @@
 //! Jobs: the execution of one block, split into shares that several members run.
 //!
-//! A [`ExecutionJobTracker`] sends shares to members as fenced work units, accepts the matching
+//! An [`ExecutionJobTracker`] sends shares to members as fenced work units, accepts the matching
 //! results, resends a late work unit once to another member, and closes the job by a deadline. This
 //! node executes the shares that have no result. [`ExecutionJobTracker::start_block`] plans the
 //! shares of a block.
@@ -24,8 +24,8 @@
 //! job closes at most two times
 //! [`WORK_UNIT_HEDGE_DELAY_US_MAX`](limits::WORK_UNIT_HEDGE_DELAY_US_MAX) +
 //! [`WORK_UNIT_ESTIMATE_US_MAX`](limits::WORK_UNIT_ESTIMATE_US_MAX) +
-//! [`WORK_UNIT_PARENT_TIMEOUT_MS`](limits::WORK_UNIT_PARENT_BLOCK_TIMEOUT_MS) after this node has
-//! finished its own shares, provided that the timer fires on time.
+//! [`WORK_UNIT_PARENT_BLOCK_TIMEOUT_MS`](limits::WORK_UNIT_PARENT_BLOCK_TIMEOUT_MS) after this node
+//! has finished its own shares, provided that the timer fires on time.
 
 pub(crate) mod block_execution;
 mod cost_correction;
@@ -365,6 +365,7 @@ impl ExecutionJobTracker {
             self.partition_map = None;
             self.leader_term = leader_term;
         }
+
         self.members = peers;
         self.members.retain(|member| *member != self.node);
         self.members.push(self.node);
@@ -408,9 +409,10 @@ impl ExecutionJobTracker {
         if self.distribution == ExecutionDistributionPolicy::Off {
             return Err(LocalExecutionReason::DistributionOff);
         }
-        if term.is_some_and(|term| self.leader_term != Some(term)) {
+        if term.is_some() && term != self.leader_term {
             return Err(LocalExecutionReason::NotLeader);
         }
+
         let mut workers = self.workers.available_workers(self.node, &self.members);
         if self.lacks_parent(height) {
             for worker in &mut workers[1..] {
@@ -419,9 +421,7 @@ impl ExecutionJobTracker {
         }
         // A member that is busy with another block may be free before this one is done; at least
         // one must be free now.
-        let is_free =
-            |worker: &AvailableExecutorNode| !self.workers.has_outstanding_work(worker.node, None);
-        if workers[1..].iter().any(is_free) {
+        if workers[1..].iter().any(|worker| !self.workers.has_outstanding_work(worker.node, None)) {
             Ok(workers)
         } else {
             Err(LocalExecutionReason::NoPeerAvailable)
@@ -483,6 +483,7 @@ impl ExecutionJobTracker {
         if self.lacks_parent(target.height) {
             open.wait_for_parent(now);
         }
+
         for to in targets {
             let share = open.add_share(to, Vec::new(), 0);
             let unit = open.start_attempt(share, to, now, 0);
@@ -528,6 +529,7 @@ impl ExecutionJobTracker {
         let Some(attempt) = self.find_attempt(&unit, member) else {
             return self.counters.count_work_unit("stray");
         };
+
         let WorkUnitAttempt { sent_at, is_first_response, is_probe } = attempt;
         let is_open = self.is_open(&unit);
         let round_trip_us = now.micros_since(sent_at).saturating_sub(execution_time_us);
@@ -538,8 +540,8 @@ impl ExecutionJobTracker {
             self.counters.count_work_unit(if is_open { "answered" } else { "late" });
             self.workers.record_response(member, round_trip_us, is_open);
         }
-        let job = unit.job;
-        let share = unit.share;
+
+        let WorkUnitId { job, share, .. } = unit;
         let Some(open) = self.find_job_mut(&unit) else { return };
         match open.record_result(&response) {
             WorkUnitResultComparison::First { indices } if is_open => {
@@ -563,6 +565,7 @@ impl ExecutionJobTracker {
                 commands.push(ExecutionJobCommand::ReportMismatch(evidence));
             }
         }
+
         if is_first_response && !is_probe {
             self.on_member_free(now, member, commands);
         }
@@ -615,7 +618,9 @@ impl ExecutionJobTracker {
         match &self.open_job {
             Some(open) if open.is_complete() => self.close_job(commands),
             Some(open) => {
-                commands.extend(open.next_deadline().map(|at| ExecutionJobCommand::SetTimer { at }))
+                if let Some(at) = open.next_deadline() {
+                    commands.push(ExecutionJobCommand::SetTimer { at });
+                }
             }
             None => {}
         }

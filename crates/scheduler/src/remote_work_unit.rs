@@ -274,27 +274,28 @@ impl WorkUnitFencingGuard {
     /// leadership seen is remembered, and older work units are refused from then on. Any member may
     /// distribute a payload: only cluster and parent must match, and the parent may lie below the
     /// head.
-    pub fn check(&mut self, unit: &WorkUnit, position: &ExecutorNodeStatus) -> WorkUnitAcceptance {
+    pub fn check(&mut self, unit: &WorkUnit, status: &ExecutorNodeStatus) -> WorkUnitAcceptance {
         let fence = &unit.id.fence;
         let pool_index = match &unit.task {
-            WorkUnitTask::Payload(_) => return check_payload_fence(fence, position),
+            WorkUnitTask::Payload(_) => return check_payload_fence(fence, status),
             WorkUnitTask::Pool(work) => work.pool_index,
         };
-        if let Some(refusal) = fence_refusal(self.newest_leadership, fence, position) {
+        if let Some(refusal) = fence_refusal(self.newest_leadership, fence, status) {
             return WorkUnitAcceptance::Refuse(refusal);
         }
         let WorkUnitFencingToken { term, leader, height, parent, epoch, .. } = *fence;
         self.newest_leadership = ObservedLeadership { term, leader, epoch };
-        if position.height >= height {
-            return WorkUnitAcceptance::Refuse(WorkUnitRefusal::Passed { height: position.height });
+
+        if status.height >= height {
+            return WorkUnitAcceptance::Refuse(WorkUnitRefusal::Passed { height: status.height });
         }
-        if position.height + 1 < height {
+        if status.height + 1 < height {
             return WorkUnitAcceptance::Wait;
         }
-        if position.head_hash != parent {
-            return WorkUnitAcceptance::Refuse(WorkUnitRefusal::Parent { got: position.head_hash });
+        if status.head_hash != parent {
+            return WorkUnitAcceptance::Refuse(WorkUnitRefusal::Parent { got: status.head_hash });
         }
-        if position.applied_index < pool_index {
+        if status.applied_index < pool_index {
             WorkUnitAcceptance::Wait
         } else {
             WorkUnitAcceptance::Run
@@ -307,34 +308,45 @@ impl WorkUnitFencingGuard {
 fn fence_refusal(
     newest: ObservedLeadership,
     fence: &WorkUnitFencingToken,
-    position: &ExecutorNodeStatus,
+    status: &ExecutorNodeStatus,
 ) -> Option<WorkUnitRefusal> {
-    if fence.cluster != position.cluster_id {
-        return Some(WorkUnitRefusal::Cluster { expected: position.cluster_id });
+    if fence.cluster != status.cluster_id {
+        return Some(WorkUnitRefusal::Cluster { expected: status.cluster_id });
     }
     let ObservedLeadership { term, leader, epoch } = newest;
-    let known = term.max(position.term);
+    let known = term.max(status.term);
     if fence.term < known {
         return Some(WorkUnitRefusal::Term { known });
     }
-    let from_units = (fence.term == term).then_some(leader);
-    let from_raft = position.leader.filter(|_| fence.term == position.term);
-    if let Some(known) = from_units.or(from_raft).filter(|known| *known != fence.leader) {
+
+    let known_leader = if fence.term == term {
+        Some(leader)
+    } else if fence.term == status.term {
+        status.leader
+    } else {
+        None
+    };
+    if let Some(known) = known_leader
+        && known != fence.leader
+    {
         return Some(WorkUnitRefusal::Leader { known });
     }
-    (fence.term == term && fence.epoch < epoch).then_some(WorkUnitRefusal::Epoch { known: epoch })
+    if fence.term == term && fence.epoch < epoch {
+        return Some(WorkUnitRefusal::Epoch { known: epoch });
+    }
+    None
 }
 
 fn check_payload_fence(
     fence: &WorkUnitFencingToken,
-    position: &ExecutorNodeStatus,
+    status: &ExecutorNodeStatus,
 ) -> WorkUnitAcceptance {
-    if fence.cluster != position.cluster_id {
+    if fence.cluster != status.cluster_id {
         return WorkUnitAcceptance::Refuse(WorkUnitRefusal::Cluster {
-            expected: position.cluster_id,
+            expected: status.cluster_id,
         });
     }
-    if position.height + 1 < fence.height {
+    if status.height + 1 < fence.height {
         WorkUnitAcceptance::Wait
     } else {
         WorkUnitAcceptance::Run

@@ -199,8 +199,9 @@ impl<'a> TxOutcomeCommitter<'a> {
 
     /// Returns the indices of the transactions that have not been executed, ascending.
     pub(crate) fn unexecuted_indices(&self) -> Vec<usize> {
-        let is_missing = |index: &usize| self.statuses[*index] == TxExecutionStatus::NotExecuted;
-        (self.progress.next_index..self.transactions.len()).filter(is_missing).collect()
+        (self.progress.next_index..self.transactions.len())
+            .filter(|index| self.statuses[*index] == TxExecutionStatus::NotExecuted)
+            .collect()
     }
 
     /// Returns whether all transactions have been processed, or the block has failed.
@@ -238,13 +239,15 @@ impl<'a> TxOutcomeCommitter<'a> {
             return;
         }
         self.round_stats.pending_at_last_check = pending;
+
         let mut lookahead = StaleReadPredictor::new(state, self.env.block_env.beneficiary, pending);
         let mut visited = 0;
         let mut stale = Vec::new();
         for (index, outcome) in self.outcomes.iter().enumerate().skip(first_index) {
             let Some(outcome) = outcome else { continue };
             visited += 1;
-            if lookahead.visit(index, outcome, false) {
+            let is_stale = lookahead.visit(index, outcome, false);
+            if is_stale {
                 stale.extend(self.transactions[index].to());
             }
         }
@@ -258,13 +261,14 @@ impl<'a> TxOutcomeCommitter<'a> {
     /// available yet.
     fn find_retry_tasks(&mut self, state: &CommittedBlockState<'_>) -> Vec<WorkerTxTask> {
         let first_index = self.progress.next_index;
-        let is_call =
-            |outcome: &SpeculativeTxOutcome| outcome.result.gas_used.paid_gas > VALUE_TRANSFER_GAS;
         if first_index < self.next_lookahead_index
-            || !self.outcomes[first_index].as_ref().is_some_and(is_call)
+            || self.outcomes[first_index]
+                .as_ref()
+                .is_none_or(|outcome| outcome.result.gas_used.paid_gas <= VALUE_TRANSFER_GAS)
         {
             return Vec::new();
         }
+
         let statuses = self.statuses[first_index..].iter().take(LOOKAHEAD_LEN_MAX);
         let len = statuses
             .take_while(|status| {
@@ -281,6 +285,7 @@ impl<'a> TxOutcomeCommitter<'a> {
             }
         }
         let tasks = lookahead.into_tasks();
+
         self.next_lookahead_index = first_index + len;
         if tasks.len() < 2 {
             self.next_lookahead_index += self.lookahead_backoff;
@@ -337,14 +342,13 @@ impl<'a> TxOutcomeCommitter<'a> {
             if self.is_finished() || state.requires_serial_execution() {
                 return Vec::new();
             }
+
             let index = self.progress.next_index;
             let should_stop = match policy {
-                UnexecutedTxPolicy::WaitForWorker => {
-                    matches!(
-                        self.statuses[index],
-                        TxExecutionStatus::NotExecuted | TxExecutionStatus::QueuedForRetry
-                    )
-                }
+                UnexecutedTxPolicy::WaitForWorker => matches!(
+                    self.statuses[index],
+                    TxExecutionStatus::NotExecuted | TxExecutionStatus::QueuedForRetry
+                ),
                 UnexecutedTxPolicy::ExecuteBelowIndex(end) => index >= end,
             };
             if should_stop {
@@ -356,7 +360,9 @@ impl<'a> TxOutcomeCommitter<'a> {
                     return tasks;
                 }
             }
-            if self.outcomes[index].take().is_some() {
+
+            let is_stale = self.outcomes[index].take().is_some();
+            if is_stale {
                 self.record_stale_transaction();
             }
             let committed_executor =
@@ -398,7 +404,9 @@ impl<'a> TxOutcomeCommitter<'a> {
             if let Some(Some(next)) = outcomes.get(index + 1) {
                 next.rwset.prefetch_rest();
             }
-            if progress.skip_if_no_room(tx) {
+
+            let is_skipped = progress.skip_if_no_room(tx);
+            if is_skipped {
                 outcomes[index] = None;
                 continue;
             }
@@ -408,10 +416,14 @@ impl<'a> TxOutcomeCommitter<'a> {
             } else {
                 TxGasReservation::from_tx(tx)
             };
-            let fits = progress.gas.is_within_limits(gas_limit, &outcome.result.gas_used);
-            if !fits || !state.validate_and_commit(&outcome.rwset)? {
+            if !progress.gas.is_within_limits(gas_limit, &outcome.result.gas_used) {
                 return Ok(());
             }
+            let is_committed = state.validate_and_commit(&outcome.rwset)?;
+            if !is_committed {
+                return Ok(());
+            }
+
             if let Some(writes) = &mut self.written_locations {
                 record_written_locations(writes, index, outcome);
             }
@@ -458,6 +470,7 @@ impl<'a> TxOutcomeCommitter<'a> {
             self.progress.include(tx, blob_gas, result);
             return Ok(());
         }
+
         let outcome = output.pack(packer).expect("it was not refused");
         if let Some(writes) = &mut self.written_locations {
             record_written_locations(writes, self.progress.next_index, &outcome);

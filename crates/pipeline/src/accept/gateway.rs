@@ -229,14 +229,16 @@ impl TransactionGateway {
     }
 
     /// Returns the reason why writes are stopped, if waiting for its end is useless.
-    fn lasting_write_stop(&self) -> Option<WriteStop> {
+    fn persistent_write_stop(&self) -> Option<WriteStop> {
         self.cluster.borrow().write_stop.clone().filter(|stop| !stop.cause.is_transient())
     }
 
     /// Returns the error for a transaction that no leader has accepted.
     fn no_leader_error(&self) -> TxSubmitError {
         let stop = self.cluster.borrow().write_stop.clone();
-        if let Some(stop) = stop.filter(|stop| stop.cause != WriteStopCause::NoLeader) {
+        if let Some(stop) = stop
+            && stop.cause != WriteStopCause::NoLeader
+        {
             return TxSubmitError::WritesStopped(stop);
         }
         let status = self.raft_status.borrow();
@@ -251,7 +253,7 @@ impl TransactionGateway {
     /// all of its transactions.
     async fn submit_decoded(&self, mut decoded: DecodedTransactionBatch) -> Vec<BoxFuture<'_, ()>> {
         let known = self.take_known_transactions(&mut decoded);
-        let mut responses = if self.lasting_write_stop().is_some() {
+        let mut responses = if self.persistent_write_stop().is_some() {
             vec![self.refuse_unless_writes_resumed(decoded).boxed()]
         } else {
             self.split_and_submit(decoded).await
@@ -265,7 +267,7 @@ impl TransactionGateway {
     /// Refuses a batch that has arrived during a write stop, unless a test method has ended it.
     async fn refuse_unless_writes_resumed(&self, batch: DecodedTransactionBatch) {
         refresh_build_failure_stop(&self.peers, &self.cluster).await;
-        if let Some(stop) = self.lasting_write_stop() {
+        if let Some(stop) = self.persistent_write_stop() {
             for responder in batch.responders {
                 responder.send(Err(TxSubmitError::WritesStopped(stop.clone())));
             }
@@ -283,6 +285,11 @@ impl TransactionGateway {
             responses.push(self.await_verdicts(part, first_attempt).boxed());
         }
         responses
+    }
+
+    /// Returns whether a transaction is in this member's pool or chain.
+    fn is_known(&self, tx: &Transaction) -> bool {
+        self.chain.are_pooled_or_included(std::slice::from_ref(tx)) == [true]
     }
 
     /// Removes and returns the transactions that are in this member's pool or chain. One whose
@@ -307,12 +314,11 @@ impl TransactionGateway {
     /// Catches up with the leader, then acknowledges and removes the transactions that this member
     /// knows. Does nothing if it cannot catch up: a later entry may have dropped or reverted them.
     async fn acknowledge_known_transactions(&self, batch: &mut DecodedTransactionBatch) {
-        if batch.transactions.is_empty()
-            || self.is_removed_from_cluster()
-            || self.peers.read_barrier(Instant::now() + KNOWN_TX_BARRIER_TIMEOUT).await.is_err()
-        {
+        if batch.transactions.is_empty() || self.is_removed_from_cluster() {
             return;
         }
+        let deadline = Instant::now() + KNOWN_TX_BARRIER_TIMEOUT;
+        let Ok(_) = self.peers.read_barrier(deadline).await else { return };
 
         let known = self.take_known_transactions(batch);
         for (tx, responder) in known.transactions.iter().zip(known.responders) {
@@ -347,7 +353,7 @@ impl TransactionGateway {
                 let Some(verdicts) = submitted.await else {
                     return not_proposed();
                 };
-                verdicts.map(|v| v.unwrap_or(Err(TxBatchRefusal::OutcomeUnknown))).boxed()
+                verdicts.map(|sent| sent.unwrap_or(Err(TxBatchRefusal::OutcomeUnknown))).boxed()
             }
             Some(id) => {
                 metrics::counter!("blockraft_rpc_server_forwarded_total")
@@ -391,7 +397,7 @@ impl TransactionGateway {
             }
             let is_late = Instant::now() >= deadline
                 || self.is_removed_from_cluster()
-                || self.lasting_write_stop().is_some();
+                || self.persistent_write_stop().is_some();
 
             // A client can have seen a later state than the leader's only at another member.
             let is_final = is_late || self.raft_status.borrow().members.len() == 1;
@@ -442,11 +448,11 @@ impl TransactionGateway {
                 accepted.push(tx, responder);
                 continue;
             };
-            let is_known =
-                || self.chain.are_pooled_or_included(std::slice::from_ref(&tx)) == [true];
             let error = match failure {
                 // A rule may have changed since the transaction was admitted.
-                TxSubmissionFailure::Refused(_) if !responder.needs_unused_nonce && is_known() => {
+                TxSubmissionFailure::Refused(_)
+                    if !responder.needs_unused_nonce && self.is_known(&tx) =>
+                {
                     undecided.push(tx, responder);
                     continue;
                 }
@@ -517,7 +523,7 @@ impl TransactionGateway {
             // The last transaction is usually in the latest entry, so the others are looked up only
             // once it is known.
             if let Some((last, before)) = accepted.split_last()
-                && self.chain.are_pooled_or_included(std::slice::from_ref(last)) == [true]
+                && self.is_known(last)
             {
                 let missing =
                     self.chain.are_pooled_or_included(before).iter().rposition(|known| !known);
@@ -529,14 +535,16 @@ impl TransactionGateway {
             // that was admitted and removed within a snapshot leaves no trace. A read barrier at
             // the leader settles both cases.
             let has_left = self.chain.pool.read().removal_reason(missing.tx_hash()).is_some();
-            if has_left
-                || !matches!(timeout_at(barrier_at, applied_index.changed()).await, Ok(Ok(())))
-            {
-                return tokio::select! {
-                    barrier = self.peers.read_barrier(deadline) => barrier.is_ok(),
-                    () = self.wait_until_removed() => false,
-                };
+            if !has_left {
+                let changed = timeout_at(barrier_at, applied_index.changed()).await;
+                if matches!(changed, Ok(Ok(()))) {
+                    continue;
+                }
             }
+            return tokio::select! {
+                barrier = self.peers.read_barrier(deadline) => barrier.is_ok(),
+                () = self.wait_until_removed() => false,
+            };
         }
     }
 

@@ -1,6 +1,9 @@
 //! Applies a committed log entry to the trie, the pool and the store. The leader and its followers
 //! run the same code.
 //!
+//! A block is not executed again. A member rejects it unless it extends the head and its diff leads
+//! the member's own trie to the header's root. That checks the root, but trusts the diff itself.
+//!
 //! Locks are acquired in one order: the trie, then the pool. Both are held until the store has the
 //! step, so that the three are always at the same head.
 
@@ -92,7 +95,7 @@ impl ReplicatedChain {
             return self.apply_steps(index, steps, is_local_proposal);
         };
 
-        let appends = matches!(step, PlainLogEntryStep::AppendBlock(_));
+        let appends_block = matches!(step, PlainLogEntryStep::AppendBlock(_));
         let (event, result) = match step {
             PlainLogEntryStep::AppendBlock(append) => self.append_block(index, *append)?,
             PlainLogEntryStep::Update(update) if begins_leadership => {
@@ -114,7 +117,7 @@ impl ReplicatedChain {
         if let Some(event) = event {
             self.publish_event(event, index, is_local_proposal);
         }
-        if appends {
+        if appends_block {
             self.trie.maintain_after_block()?;
         }
         Ok(result.expect("the only step of an entry has its result"))

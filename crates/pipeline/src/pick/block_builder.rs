@@ -75,7 +75,7 @@ impl BlockBuilder {
     ) -> Result<(BlockProposal, BlockBuildTimes), ChainError> {
         let mut limit = TxSelectionLimit::FULL_BLOCK;
         loop {
-            let (proposal, stages) = self.build_once(request, limit)?;
+            let (proposal, times) = self.build_once(request, limit)?;
             if let Some(smaller) = self.limits.reduced_selection_limit(&proposal) {
                 limit = smaller;
                 tracing::warn!(
@@ -89,7 +89,7 @@ impl BlockBuilder {
                 limit = smaller;
             } else {
                 report_dropped_transactions(&proposal);
-                return Ok((proposal, stages));
+                return Ok((proposal, times));
             }
             self.chain.trie.abandon_block(proposal.block.header.hash())?;
         }
@@ -101,11 +101,11 @@ impl BlockBuilder {
         limit: TxSelectionLimit,
     ) -> Result<(BlockProposal, BlockBuildTimes), ChainError> {
         let ReplicatedChain { store, timelines, trie, .. } = &*self.chain;
-        let mut stages =
+        let mut times =
             BlockBuildTimes { started_at: timelines.now(), ..BlockBuildTimes::default() };
         let mut plan = BlockBuildPlan::new(&*self.chain, request, limit)?;
         plan.select_instant_batch(&*self.chain, request, limit)?;
-        stages.cut_at = timelines.now();
+        times.cut_at = timelines.now();
 
         let view = store.state_view(plan.head_number)?;
         let built = match self.chain.fork_backend() {
@@ -115,7 +115,7 @@ impl BlockBuilder {
         log_step(&built.transactions, format_args!("executed for block {}", built.header.number));
         request.verify_batch_included(&built)?;
         verify_header_round_trip(&built.header)?;
-        stages.executed_at = timelines.now();
+        times.executed_at = timelines.now();
 
         let mut lease = trie.lease(&request.unapplied_blocks, request.parent_hash)?;
         let stopwatch = Stopwatch::start();
@@ -129,12 +129,12 @@ impl BlockBuilder {
         }
 
         let root = maybe_corrupt_state_root(store, built.header.number, root);
-        stages.root_computed_at = timelines.now();
+        times.root_computed_at = timelines.now();
 
         let proposal = plan.seal(built, root);
-        stages.encoded_at = timelines.now();
+        times.encoded_at = timelines.now();
         lease.finish_with_block(proposal.block.header.hash(), proposal.block.diff.clone());
-        Ok((proposal, stages))
+        Ok((proposal, times))
     }
 
     /// Executes the candidate transactions of a block plan, and completes the block's state diff.
@@ -225,8 +225,8 @@ impl BlockBuilder {
 
         let result =
             self.executor.run_block(run, sharing, state, |transactions, mut options| {
-                // The time limit starts here, so that outcomes which other members have computed are
-                // not discarded.
+                // The time limit starts here, so that outcomes which other members have computed
+                // are not discarded.
                 if let Some(time_max) = time_max {
                     let running = Stopwatch::start();
                     options.deadline =

@@ -1,5 +1,8 @@
 //! The task that runs the `replica` crate's [`BlockProducer`]: it reports Raft's state, submissions
 //! and timers to it, and performs its actions.
+//!
+//! The leader proposes an `Admit` entry for submitted transactions, which puts them into every
+//! member's pool. When a block is due, it has the [`BlockBuilder`] build one, and proposes that.
 
 use super::fitness::ProducerFitness;
 use crate::{
@@ -208,6 +211,7 @@ impl BlockProducerTask {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.step(BlockProducerInput::EntriesApplied).await;
         status.mark_changed();
+
         loop {
             let wake = self.timer_at.map(|at| self.clock.instant_at_tick(at));
             let input = tokio::select! {
@@ -241,7 +245,8 @@ impl BlockProducerTask {
 
     fn on_raft_status(&mut self, status: &RaftStatus) -> BlockProducerInput<TxBatchSubmitter> {
         let term = status.is_leader().then_some(status.term);
-        if std::mem::replace(&mut self.term, term) != term {
+        if self.term != term {
+            self.term = term;
             self.chain.proposed_entries.clear();
             self.record_pipeline_depth(0);
         }
@@ -255,7 +260,8 @@ impl BlockProducerTask {
         match message {
             BlockProducerMessage::SubmitBatch(transactions, conditions, response_sender) => {
                 let TxAdmissionConditions { deadline, needs_unused_nonce } = conditions;
-                let pending_write = deadline.map(|it| self.chain.pending_writes.register(it));
+                let pending_write =
+                    deadline.map(|deadline| self.chain.pending_writes.register(deadline));
                 let client = TxBatchSubmitter { response_sender, pending_write };
                 if needs_unused_nonce
                     && transactions.iter().any(|tx| self.producer.is_nonce_taken(&*self.chain, tx))
@@ -289,7 +295,7 @@ impl BlockProducerTask {
             }
             BlockProducerMessage::BuildFinished(build, built) => {
                 self.last_built_block =
-                    built.as_ref().map(|(it, stages)| (it.block.header.hash(), *stages));
+                    built.as_ref().map(|(proposal, times)| (proposal.block.header.hash(), *times));
                 Some(BlockProducerInput::BuildFinished(build, built.map(|(proposal, _)| proposal)))
             }
             BlockProducerMessage::Input(input) => Some(input),
@@ -302,6 +308,7 @@ impl BlockProducerTask {
                 client.respond(Err(TxBatchRefusal::NotLeader { leader: None }));
             }
         }
+
         let proposed_count = self.producer.proposed_block_count();
         for action in self.producer.step(&*self.chain, self.clock.now(), input) {
             match action {
@@ -330,11 +337,13 @@ impl BlockProducerTask {
 
     async fn propose(&mut self, id: Option<ProposedEntryId>, bytes: Bytes, entry: LogEntry) {
         let is_block = matches!(entry, LogEntry::Block(_) | LogEntry::InstantBlock(_));
-        if let Some((hash, stages)) = self.last_built_block.take_if(|_| is_block) {
-            self.chain.timelines.record_proposal(hash, stages);
+        if is_block && let Some((hash, times)) = self.last_built_block {
+            self.last_built_block = None;
+            self.chain.timelines.record_proposal(hash, times);
         }
         self.chain.proposed_entries.insert(bytes.clone(), entry);
         let proposal = self.raft.submit_proposal(bytes.into()).await;
+
         let Some(id) = id else { return };
         let outcome = async move { proposal?.await }.map(move |outcome| {
             let result = match outcome {
@@ -379,9 +388,11 @@ impl BlockProducerTask {
     fn transfer_leadership(&mut self, term: u64) {
         let is_in_progress =
             self.leadership_transfer.as_ref().is_some_and(|task| !task.is_finished());
-        let Some(successor) = self.fitness.best_successor().filter(|_| !is_in_progress) else {
+        let Some(successor) = self.fitness.best_successor() else { return };
+        if is_in_progress {
             return;
-        };
+        }
+
         let to = node_number_from_raft_id(successor);
         tracing::warn!(
             term,
@@ -406,10 +417,9 @@ impl BlockProducerTask {
         let guard = self.spawner.panic_guard("term barrier task");
         self.spawner.spawn(async move {
             let _guard = guard;
+            let input = await_term_barrier(&raft, &*fitness, term).await;
             // Fails only when the producer has stopped.
-            let _ = messages
-                .send(BlockProducerMessage::Input(await_term_barrier(&raft, &*fitness, term).await))
-                .await;
+            let _ = messages.send(BlockProducerMessage::Input(input)).await;
         });
     }
 
@@ -426,7 +436,8 @@ impl BlockProducerTask {
                 Ok(_) => fitness.record_build_success(),
                 Err(_) if request.is_failure_expected(&*builder.chain) => {}
                 Err(error) => {
-                    if fitness.record_build_failure(&request) {
+                    let should_log = fitness.record_build_failure(&request);
+                    if should_log {
                         tracing::error!(
                             %error, parent = %request.parent_hash,
                             "failed to build a block; retrying"
@@ -462,7 +473,7 @@ fn build_replicable_block(
     raft: &RaftNode,
     request: &BlockBuildRequest,
 ) -> Result<(BlockProposal, BlockBuildTimes), ChainError> {
-    let (proposal, stages) = builder.build(request)?;
+    let (proposal, times) = builder.build(request)?;
     let bytes = proposal.encoded_entry.len();
     // An instant block shares its entry with its batch. If it fails, an ordinary build follows.
     let reserve = if request.instant_mining_batch.is_some() { BLOCK_ENTRY_BYTES_MAX } else { 0 };
@@ -470,7 +481,7 @@ fn build_replicable_block(
         builder.chain.trie.abandon_block(proposal.block.header.hash())?;
         return Err(ChainError::OversizedBlock { bytes });
     }
-    Ok((proposal, stages))
+    Ok((proposal, times))
 }
 
 /// Waits until this node has applied all committed entries and checked its fitness, or until its

@@ -65,7 +65,11 @@ impl LeaderStateMachine {
         let was_idle = self.can_start_instant_block(now.monotonic);
         self.on_transactions_submitted(submission_id, transactions.clone());
         let is_queued = self.submissions.first_submission_id() == Some(submission_id);
-        let Some(term) = self.leading_term().filter(|_| was_idle && is_queued) else { return };
+        if !was_idle || !is_queued {
+            return;
+        }
+
+        let Some(term) = self.leading_term() else { return };
         let (build_id, parent, timestamp) = self.start_build(term, now);
         let deadline = now.monotonic.plus_millis(INSTANT_BLOCK_BUILD_TIMEOUT_MS);
         self.instant_build = Some(InstantBlockBuild { build_id, submission_id, deadline });

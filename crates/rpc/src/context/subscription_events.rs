@@ -141,7 +141,10 @@ impl<T: Send + Sync> WatchChannelNotifier<T> {
         let mut source = self.source.clone();
         loop {
             self.subscribed.notified().await;
-            while source.changed().await.is_ok() && self.changes.send(()).is_ok() {}
+            loop {
+                let Ok(()) = source.changed().await else { break };
+                let Ok(()) = self.changes.send(()) else { break };
+            }
         }
     }
 }

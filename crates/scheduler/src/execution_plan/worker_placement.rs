@@ -1,4 +1,9 @@
-//! Assigns groups to workers, and packs each worker's groups into shares.
+//! Divides a block into shares: sets of transactions that one thread of one worker runs in order.
+//!
+//! Transactions that are predicted to conflict form a group. A group's anchors are the partitions
+//! of its senders and, unless it is a sender's only transaction, of the accounts that it names. The
+//! group goes to the anchor's owner that would finish it first. Unless placement is strictly by
+//! partition, a worker that would finish much sooner gets it instead.
 
 use super::{
     AssignedTxSubset, AvailableExecutorNode, DistributedExecutionPlan, TxConflictGroupSummary,
@@ -80,16 +85,18 @@ impl TxGroupScheduler<'_> {
         tx_count: usize,
         equal_ns: u64,
     ) -> EstimatedExecutionPlan {
-        let with_anchors = |group: ConflictingTxGroup| {
-            let anchors = self.anchors.map(|anchors| anchors.anchors_of_group(&group.indices));
-            (group, anchors.unwrap_or_default())
-        };
-        let mut groups: Vec<(ConflictingTxGroup, Vec<TxGroupPartitionAffinity>)> =
-            groups.into_iter().map(with_anchors).collect();
+        let mut groups: Vec<(ConflictingTxGroup, Vec<TxGroupPartitionAffinity>)> = groups
+            .into_iter()
+            .map(|group| {
+                let anchors = self.anchors.map(|anchors| anchors.anchors_of_group(&group.indices));
+                (group, anchors.unwrap_or_default())
+            })
+            .collect();
         if self.is_by_partition {
             // Groups with a single owner go first, so that the others can even out the load.
             groups.sort_by_key(|(_, anchors)| anchors.len() != 1);
         }
+
         let slack_ns = equal_ns * OWNER_SLACK_PERCENT / 100;
         let mut busy_ns: Vec<u64> = self.workers.iter().map(|worker| worker.overhead_ns).collect();
         busy_ns[0] += self.reserved_ns;
@@ -100,28 +107,30 @@ impl TxGroupScheduler<'_> {
             conflict_group_by_tx: vec![TxConflictGroupSummary::default(); tx_count],
         };
         let mut finish_ns = 0;
+
         for (group, anchors) in groups {
             let thread_ns = group.cost_ns / self.threads;
             let end_ns = |worker: usize| busy_ns[worker] + thread_ns;
             let soonest = (0..self.workers.len()).min_by_key(|worker| end_ns(*worker)).unwrap_or(0);
-            let anchor_partition = anchors
-                .into_iter()
-                .min_by_key(|anchor_partition| end_ns(anchor_partition.worker))
-                .filter(|anchor_partition| {
-                    self.is_by_partition
-                        || end_ns(anchor_partition.worker) <= end_ns(soonest) + slack_ns
-                });
-            let worker =
-                anchor_partition.map_or(soonest, |anchor_partition| anchor_partition.worker);
+            let best_anchor = anchors.into_iter().min_by_key(|anchor| end_ns(anchor.worker));
+            let (worker, anchor_partition) = if let Some(anchor) = best_anchor
+                && (self.is_by_partition || end_ns(anchor.worker) <= end_ns(soonest) + slack_ns)
+            {
+                (anchor.worker, Some(anchor.partition))
+            } else {
+                (soonest, None)
+            };
+
             busy_ns[worker] = end_ns(worker);
             finish_ns = finish_ns.max(busy_ns[worker]);
-            let anchor_partition =
-                anchor_partition.map(|anchor_partition| anchor_partition.partition);
             let summary =
                 TxConflictGroupSummary { tx_count: group.indices.len() as u32, anchor_partition };
-            group.indices.iter().for_each(|index| plan.conflict_group_by_tx[*index] = summary);
+            for index in &group.indices {
+                plan.conflict_group_by_tx[*index] = summary;
+            }
             assigned[worker].push(group);
         }
+
         for (worker, groups) in self.workers.iter().zip(assigned) {
             plan.tx_assignments.extend(self.pack_into_shares(worker.node, groups));
         }
@@ -144,6 +153,7 @@ impl TxGroupScheduler<'_> {
         let count_min = (total_ns / THREAD_SHARE_NS_MIN).clamp(1, slots);
         let count_max = if self.is_by_partition { slots } else { slots * SHARES_PER_THREAD_MAX };
         let count = (total_ns / QUEUED_SHARE_NS_MIN).clamp(count_min, count_max) as usize;
+
         let empty = AssignedTxSubset { node, tx_indices: Vec::new(), cost_ns: 0 };
         let mut shares = vec![empty; count.min(groups.len())];
         groups.sort_by_key(|group| Reverse(group.cost_ns));
@@ -153,7 +163,10 @@ impl TxGroupScheduler<'_> {
             share.cost_ns += group.cost_ns;
             share.tx_indices.extend(group.indices);
         }
-        shares.iter_mut().for_each(|share| share.tx_indices.sort_unstable());
+
+        for share in &mut shares {
+            share.tx_indices.sort_unstable();
+        }
         shares.sort_by_key(|share| Reverse(share.cost_ns));
         shares
     }

@@ -278,13 +278,13 @@ impl BlockReplayer {
             // As on a leader, the responses are decoded on all threads.
             let decode =
                 |bytes: &Vec<u8>| decode_tx_outcomes(bytes).expect("they were encoded above");
-            let remote_outcome_count: Vec<_> = responses.par_iter().flat_map_iter(decode).collect();
-            let count = remote_outcome_count.len();
+            let remote_outcomes: Vec<_> = responses.par_iter().flat_map_iter(decode).collect();
+            let count = remote_outcomes.len();
             let threads = self.thread_count;
             let record_writes = self.executor_count > 1;
             let options = ExecutionOptions {
                 threads,
-                remote_tx_outcomes: remote_outcome_count,
+                remote_tx_outcomes: remote_outcomes,
                 record_writes,
                 ..self.execution_options()
             };

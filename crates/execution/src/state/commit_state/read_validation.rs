@@ -1,5 +1,8 @@
 //! Read-set validation of optimistic executions. Reads are validated and writes applied in a single
 //! pass over the records, because nearly every outcome is valid.
+//!
+//! Only reads are checked, and of those only the ones that the block may have changed. Values from
+//! the parent state, the writes and the result are taken as the worker reports them.
 
 use super::{
     CommittedBlockState, FEE_RECIPIENT_POSITION, block_changes::BlockStateChanges,
@@ -82,6 +85,7 @@ impl CommittedBlockState<'_> {
             self.apply_account(changes, added, account, true)?;
             position = Some(added);
         }
+
         let written = account.is_storage_wiped().then_some(U256::ZERO);
         while let Some(slot) = records.next_slot() {
             if !self.is_slot_valid(account.address(), &slot, written)? {

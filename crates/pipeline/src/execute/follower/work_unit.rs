@@ -21,7 +21,7 @@ impl ReplicatedChain {
     /// Returns this member's term, leader, head and applied index, which decide whether it may
     /// execute a work unit.
     pub(crate) fn executor_sync_state(&self, raft: &RaftStatus) -> ExecutorNodeStatus {
-        let applied_index = self.store.applied_position().position.map_or(0, |p| p.index);
+        let applied_index = self.store.applied_position().position.map_or(0, |last| last.index);
         // The head is read last: head and pool are never older than `applied_index` says.
         let head = self.store.head();
         ExecutorNodeStatus {
@@ -92,8 +92,8 @@ impl BlockExecutor {
         Ok((parent, state))
     }
 
-    /// Executes the transactions of a share in order, and encodes their outcomes. Each outcome lists
-    /// the values that its transaction has read and written.
+    /// Executes the transactions of a share in order, and encodes their outcomes. Each outcome
+    /// lists the values that its transaction has read and written.
     pub fn run_share(
         &self,
         fence: &WorkUnitFencingToken,
@@ -121,7 +121,7 @@ impl BlockExecutor {
         parent: &Sealed<Header>,
     ) -> BlockAttributes {
         let chain = &*self.chain;
-        let origin = BlockProposer { term: fence.term, member_number: fence.leader };
+        let proposer = BlockProposer { term: fence.term, member_number: fence.leader };
         BlockAttributes {
             fee_recipient: task.fee_recipient,
             gas_limit: task.gas_limit,
@@ -131,7 +131,7 @@ impl BlockExecutor {
                 &TestOverrides::read(chain),
                 parent,
                 task.timestamp,
-                origin.to_extra_data(),
+                proposer.to_extra_data(),
             )
         }
     }

@@ -1,4 +1,5 @@
-//! The task that executes work units for other members.
+//! The task that executes work units for other members. A unit runs once the fencing guard accepts
+//! it, which may require this member to apply the block's parent and its transactions first.
 
 use crate::{
     clock::Stopwatch, execute::BlockExecutor, observe::remote_work_totals::WorkForPeersTotals,
@@ -173,7 +174,8 @@ impl WorkUnitExecutor {
         loop {
             self.applied_index.borrow_and_update();
             let sync_state = self.executor.chain.executor_sync_state(&self.raft_status.borrow());
-            match self.guard.lock().check(unit, &sync_state) {
+            let acceptance = self.guard.lock().check(unit, &sync_state);
+            match acceptance {
                 WorkUnitAcceptance::Run => return Ok(()),
                 WorkUnitAcceptance::Refuse(refusal) => return Err(refusal),
                 WorkUnitAcceptance::Wait => {}

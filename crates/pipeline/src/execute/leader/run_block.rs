@@ -1,10 +1,13 @@
 //! The one way to run a block: share it among the members, commit the outcomes in block order, and
 //! give the measurements to the planner.
 //!
-//! An outcome from another member is only a proposal. It lists every value that the transaction has
-//! read, and the committer accepts it only if the state at the transaction's place in the block has
-//! exactly those values. Otherwise the transaction runs again here. So a stale, late or missing
-//! outcome costs time, but cannot change the block.
+//! An outcome from another member is only a proposal. It lists the transaction's reads, and the
+//! committer accepts it only if they still hold at the transaction's place in the block. Otherwise
+//! the transaction runs again here. So a stale, late or missing outcome costs time, but cannot
+//! change the block.
+//!
+//! Members are trusted to read the parent's state and to run the EVM correctly: Raft tolerates
+//! crashes, not lies. Only the execution audit finds a miscomputed outcome, after its Raft commit.
 
 use super::sharing::{DistributedExecution, Sharing};
 use crate::{
