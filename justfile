@@ -19,7 +19,7 @@ fix:
 test *args:
     cargo test --release --workspace {{ args }}
 
-# One crate's unit tests, compiled incrementally: `just quick node apply`.
+# One crate's unit tests, compiled incrementally: `just quick cluster probe`.
 quick *args:
     etc/quick {{ args }}
 

@@ -62,8 +62,13 @@ pub enum SettingsCommandResponse {
     Done(Box<ClusterSettings>),
     /// The request was refused, for this reason.
     Refused(String),
-    /// The change is invalid for the allowlist named `list`.
-    Allowlist { list: String, error: AllowlistError },
+    /// The change is invalid for an allowlist.
+    Allowlist {
+        /// The name of the list.
+        list: String,
+        /// Why the change is invalid.
+        error: AllowlistError,
+    },
     /// This node does not lead, or not any more.
     NotLeader,
 }
@@ -113,8 +118,11 @@ const MEMBER_PROBE_BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// Reads the cluster's settings, and changes them through the leader.
 #[derive(Clone, Debug)]
 pub struct SettingsService {
+    /// This member's chain.
     pub chain: Arc<ReplicatedChain>,
+    /// Sends requests to other members.
     pub peers: PeerClient,
+    /// The latest responses of the other members.
     pub monitor: Arc<PeerMonitor>,
     /// Held while a change is validated and committed, because an entry takes effect only if the
     /// settings have not changed since it was validated.
@@ -598,26 +606,44 @@ fn member_release_report(
 /// The reason why a settings entry was not written to the log.
 #[derive(Debug, thiserror::Error)]
 pub enum SettingsWriteError {
+    /// The operator must decide whether gas stays free.
     #[error(
         "this chain has transactions with a gas price of 0, which London's base fee would refuse: add \
          `--free-gas` to keep gas free, or `--free-gas=false` to introduce the base fee"
     )]
     FreeGasUndecided,
+    /// The entry no longer fits the chain.
     #[error("the chain or its settings changed while the request was processed")]
     Superseded,
+    /// The entry may still be committed.
     #[error("the leader has changed, and the outcome is unknown")]
     OutcomeUnknown,
+    /// A member has not reported what it supports.
     #[error(
         "node {number} does not answer, and may run a release that does not support {missing}: \
          start or remove it first"
     )]
-    Unresponsive { number: u64, missing: String },
+    Unresponsive {
+        /// The member's node number.
+        number: u64,
+        /// The features that the entry needs.
+        missing: String,
+    },
+    /// A member cannot apply the entry.
     #[error("{}", old_release_reason(*.number, .missing))]
-    OldRelease { number: u64, missing: String },
+    OldRelease {
+        /// The member's node number.
+        number: u64,
+        /// The features that the entry needs.
+        missing: String,
+    },
+    /// A member is outside the upgrade window.
     #[error("{}", unsupported_release::unsupported_release_message(*.0))]
     UnsupportedRelease(NodeId),
+    /// This release cannot read the settings.
     #[error("the settings need a newer release of blockraft")]
     UnknownSettings(#[source] serde_json::Error),
+    /// The validation has panicked.
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
 }

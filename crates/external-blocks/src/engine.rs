@@ -48,6 +48,7 @@ use tokio::{sync::mpsc, task::JoinError, time::Instant};
 const HEAD_RACE_ATTEMPT_COUNT_MAX: usize = 5;
 
 /// The task that serves Engine API calls, one at a time.
+#[derive(Debug)]
 pub struct EngineApiTask {
     chain: Arc<ReplicatedChain>,
     payload_executor: Arc<PayloadExecutor>,
@@ -73,6 +74,7 @@ struct UnvalidatedPayloadBlock<'a> {
 }
 
 impl EngineApiTask {
+    /// Creates the task, with no payloads yet.
     pub fn new(
         payload_executor: Arc<PayloadExecutor>,
         peers: &PeerClient,

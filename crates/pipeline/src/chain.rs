@@ -1,9 +1,5 @@
-//! This node's chain: the store, the trie and the pool, to which the `replica` crate's decisions
-//! are applied.
-//!
-//! [`ReplicatedChain`] applies log entries in log order. [`HeadStateTrie`] keeps the state trie,
-//! which may be some blocks ahead on a leader. [`BlockBuilder`] executes the blocks that the leader
-//! plans.
+//! This member's chain: the store, the trie and the pool that all steps share, and what is derived
+//! from them.
 
 pub(crate) mod audit_budget;
 pub(crate) mod chain_view_adapter;
@@ -54,11 +50,14 @@ use crate::state_root::HeadStateTrie;
 /// This member's replicated state machine: the store, the state trie and the transaction pool, to
 /// which committed log entries are applied.
 pub struct ReplicatedChain {
+    /// This member's store.
     pub store: Store,
+    /// The replicated pool. Only log entries change it.
     pub pool: Arc<RwLock<TransactionPool>>,
     /// The threads that execute blocks and compute their roots. Sender recovery uses a different
     /// pool, so that neither queues behind the other.
     pub workers: Arc<BlockThreadPool>,
+    /// The threads that apply large entries to the pool, unless there are too few cores.
     pub pool_threads: Option<TxPoolUpdateThreads>,
     /// This node's block-building options, which the replicated settings override.
     pub local_options: LocalBlockOptions,
@@ -87,8 +86,11 @@ pub struct ReplicatedChain {
     pub head_journal: Mutex<AppliedHeadHistory>,
     /// The levels of the base fee after recent blocks.
     pub(crate) base_fee_history: Mutex<BaseFeeHistory>,
+    /// The state trie, which may be some blocks ahead on a leader.
     pub trie: HeadStateTrie,
+    /// Stops the node once its state is found to differ from the chain's.
     pub divergence: StateDivergenceReporter,
+    /// Selects applied blocks to compare with serial execution.
     pub audit: ExecutionAudit,
     /// Access to the upstream chain's state, if this chain is a fork.
     pub(crate) fork_backend: RwLock<Option<ForkBackend>>,

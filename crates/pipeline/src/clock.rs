@@ -59,6 +59,7 @@ pub struct BlockTimestampClock {
 }
 
 impl BlockTimestampClock {
+    /// Starts the clock at the current wall-clock time.
     pub fn start() -> Self {
         let clock = Self { monotonic: MonotonicClock::start(), start_unix_ms: Arc::default() };
         clock.adopt_reading(clock.read_wall_clock());
@@ -86,6 +87,7 @@ impl BlockTimestampClock {
         SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
     }
 
+    /// Returns the monotonic time and the adopted Unix time.
     pub fn now(&self) -> ClockReading {
         let monotonic = self.monotonic.elapsed_ticks();
         ClockReading {
@@ -176,6 +178,7 @@ fn undisturbed_time(
 pub struct Stopwatch(std::time::Instant);
 
 impl Stopwatch {
+    /// Starts measuring.
     pub fn start() -> Self {
         Self(std::time::Instant::now())
     }

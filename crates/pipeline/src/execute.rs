@@ -1,4 +1,5 @@
-//! The threads and caches with which this member executes transactions, as leader or as follower.
+//! Execute: the leader and its followers run a block's transactions. This file has the threads and
+//! caches that both sides use.
 
 pub(crate) mod follower;
 pub(crate) mod leader;

@@ -1,4 +1,4 @@
-//! Metrics and timelines recorded by the other modules.
+//! Metrics, timelines and readiness faults, which the other modules record.
 
 pub(crate) mod block_timeline;
 pub(crate) mod execution_attribution;

@@ -1,7 +1,7 @@
 //! Requests to other members, other than Raft's own messages.
 //!
 //! A request is a type that implements [`TypedPeerRequest`], next to the service that responds to
-//! it. It names its [`PeerMessageKind`], which `services/peer_handler.rs` dispatches on.
+//! it. It names its [`PeerMessageKind`], on which the node's `peer_handler.rs` dispatches.
 //! [`PeerClient::request`] sends it to one member, [`PeerClient::request_from_leader`] to the
 //! current leader.
 

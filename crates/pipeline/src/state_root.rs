@@ -1,4 +1,4 @@
-//! The state trie of this node: at the head, at earlier blocks, and on disk (decision 0010).
+//! State root: this member's trie at the head, at earlier blocks, and on disk (decision 0010).
 
 mod database_node_source;
 mod head_trie;

@@ -1,6 +1,5 @@
-//! The pool of the chain, in which transactions wait on every member until a block includes them.
-//!
-//! Only log entries change it. The `txpool` crate has its rules.
+//! Wait: a transaction stays in every member's pool until a block includes it. Only log entries
+//! change the pool, by the rules of the `txpool` crate.
 
 use crate::{chain::ReplicatedChain, error::ChainError, prefetch};
 use blockraft_primitives::{StateReadError, Transaction};

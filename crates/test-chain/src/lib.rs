@@ -32,7 +32,7 @@ use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 /// The deterministic CREATE2 deployer: call data is `salt, init code`.
 pub const CREATE2_DEPLOYER: Address = address!("0x4e59b44847b379578588920cA78FbF26c0B4956C");
-pub const DEPLOYER_CODE: [u8; 69] = hex!(
+const DEPLOYER_CODE: [u8; 69] = hex!(
     "7fffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffe03601600081602082378035828234f58015156039578182fd5b8082525050506014600cf3"
 );
 /// Runtime code of the test contract. If calldata word 0 is zero, it stores word 2 in the slot
@@ -45,12 +45,19 @@ pub const CONTRACT_INIT_CODE: [u8; 9] = hex!("60138060095f395ff3");
 /// built from the blocks' diffs alone.
 #[derive(Debug)]
 pub struct ChainTestHarness {
+    /// This member's chain.
     pub chain: Arc<ReplicatedChain>,
+    /// Builds its blocks.
     pub builder: Arc<BlockBuilder>,
+    /// The keys of the funded accounts.
     pub keys: Vec<PrivateKeySigner>,
+    /// The next nonce of each key.
     pub nonces: Vec<u64>,
+    /// The state that the diffs of all applied blocks give.
     pub expected_state: MemoryState,
+    /// The index of the last entry.
     pub log_index: u64,
+    /// The source of all random choices.
     pub rng: SmallRng,
     /// Whether entries are written to the log as well.
     pub writes_raft_log: bool,
@@ -58,7 +65,7 @@ pub struct ChainTestHarness {
     pub recipient_count: u64,
 }
 
-pub fn genesis(
+fn genesis(
     hardforks: &[(&str, u64)],
     keys: &[PrivateKeySigner],
     recipient_count: u64,
@@ -96,7 +103,7 @@ pub fn genesis(
     ClusterGenesis::new(genesis).unwrap()
 }
 
-pub fn system_contracts() -> [(Address, Bytes); 4] {
+fn system_contracts() -> [(Address, Bytes); 4] {
     use alloy_eips::{eip2935, eip4788, eip7002, eip7251};
     [
         (eip2935::HISTORY_STORAGE_ADDRESS, eip2935::HISTORY_STORAGE_CODE.clone()),
@@ -117,10 +124,12 @@ pub fn recipient_address(n: u64) -> Address {
     Address::left_padding_from(&(0x1_0000_0000 + n).to_be_bytes())
 }
 
+/// Opens the chain of an existing directory.
 pub fn open_test_chain(path: &Path) -> Arc<ReplicatedChain> {
     open_with_trie_memory_limit(path, usize::MAX).0
 }
 
+/// Opens the chain of an existing directory, and its builder.
 pub fn open_with_trie_memory_limit(
     path: &Path,
     memory_bytes_max: usize,
@@ -136,10 +145,12 @@ pub fn open_with_trie_memory_limit(
 }
 
 impl ChainTestHarness {
+    /// Creates a chain in `path`, whose `hardforks` are active from the given timestamps.
     pub fn new(path: &Path, hardforks: &[(&str, u64)], seed: u64) -> Self {
         Self::with_recipients(path, hardforks, seed, 0, usize::MAX)
     }
 
+    /// Creates a chain whose genesis has `recipient_count` further accounts.
     pub fn with_recipients(
         path: &Path,
         hardforks: &[(&str, u64)],
@@ -169,7 +180,7 @@ impl ChainTestHarness {
         }
     }
 
-    pub fn append_to_raft_log(&self, entry: &[u8]) {
+    fn append_to_raft_log(&self, entry: &[u8]) {
         if self.writes_raft_log {
             // A record as Raft writes it: version, kind, term.
             let record = [&[1, 2, 0, 0, 0, 0, 0, 0, 0, 1], entry].concat();
@@ -178,11 +189,13 @@ impl ChainTestHarness {
         }
     }
 
+    /// Returns the position of the next entry.
     pub fn next_position(&mut self) -> RaftLogPosition {
         self.log_index += 1;
         RaftLogPosition { term: 1, leader: 1, index: self.log_index }
     }
 
+    /// Signs the next transaction of a random key.
     pub fn sign_transaction(&mut self, to: Address, value: u64, input: Vec<u8>) -> Transaction {
         let from = self.rng.random_range(0..self.keys.len());
         let tx = TxEip1559 {
@@ -256,6 +269,7 @@ impl ChainTestHarness {
         entry
     }
 
+    /// Builds a block on the head.
     pub fn build(&self) -> BlockProposal {
         self.build_on(&[], 1)
     }
@@ -265,6 +279,7 @@ impl ChainTestHarness {
         self.builder.build(&build_order_on(&self.chain, unapplied, seconds)).unwrap().0
     }
 
+    /// Applies a block's entry, and compares its root with one computed from scratch.
     pub fn apply_block(&mut self, entry: &[u8]) {
         let position = self.next_position();
         self.append_to_raft_log(entry);
@@ -284,6 +299,7 @@ impl ChainTestHarness {
     }
 }
 
+/// Returns the request for a block on top of the `unapplied` ones, `seconds` after its parent.
 pub fn build_order_on(
     chain: &ReplicatedChain,
     unapplied: &[Arc<UnappliedBlock>],
@@ -310,6 +326,7 @@ pub fn build_order_on(
     }
 }
 
+/// Computes the root of a state without the incremental trie.
 pub fn root_from_scratch(state: &MemoryState) -> B256 {
     let accounts: BTreeMap<_, _> = state.accounts.iter().collect();
     state_root_unhashed(accounts.into_iter().map(|(address, account)| {

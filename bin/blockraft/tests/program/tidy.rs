@@ -150,8 +150,9 @@ fn every_crate_inherits_the_workspace_lints() {
 
 #[test]
 fn per_crate_clippy_configs_include_the_workspace_settings() {
-    for name in ["crates/node/clippy.toml", "crates/storage/clippy.toml"] {
-        let own = read(name);
+    for folder in ["storage", "pipeline", "cluster", "external-blocks", "node"] {
+        let name = format!("crates/{folder}/clippy.toml");
+        let own = read(&name);
         let shared = own.lines().skip(1).filter(|line| !line.contains("fs::remove_"));
         assert!(shared.eq(read("clippy.toml").lines()), "{name} differs from clippy.toml");
     }

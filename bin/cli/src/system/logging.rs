@@ -12,8 +12,11 @@ const DEFAULT_LOG_FILTER: &str = "info,openraft=off,jsonrpsee=warn,jsonrpsee-cor
 
 /// Targets in `RUST_LOG` that also select the lines of another crate, because earlier releases
 /// logged those lines under them.
-const LOG_TARGET_ALIASES: [(&str, &str); 8] = [
+const LOG_TARGET_ALIASES: [(&str, &str); 11] = [
     ("blockraft_fork", "blockraft_upstream"),
+    ("blockraft_node", "blockraft_pipeline"),
+    ("blockraft_node", "blockraft_cluster"),
+    ("blockraft_node", "blockraft_external_blocks"),
     ("blockraft_node", "blockraft_launch"),
     ("blockraft_rpc", "blockraft_forwarder"),
     ("blockraft_rpc::methods", "blockraft_rpc_dev"),
@@ -101,7 +104,11 @@ mod tests {
             ("info,openraft=off", "info,openraft=off"),
             ("blockraft_fork", "blockraft_upstream,blockraft_fork"),
             ("blockraft_rpc=info", "blockraft_forwarder=info,blockraft_rpc=info"),
-            ("blockraft_node=info", "blockraft_launch=info,blockraft_node=info"),
+            (
+                "blockraft_node=info",
+                "blockraft_pipeline=info,blockraft_cluster=info,blockraft_external_blocks=info,\
+                 blockraft_launch=info,blockraft_node=info",
+            ),
             ("warn,blockraft_fork=debug", "blockraft_upstream=debug,warn,blockraft_fork=debug"),
         ] {
             assert_eq!(expand_log_target_aliases(directives), expanded);

@@ -61,10 +61,15 @@ impl PeerTable {
 }
 
 /// The task that publishes this member's readiness and its view of the cluster.
+#[derive(Debug)]
 pub struct ClusterStatusTask {
+    /// This member's chain.
     pub chain: Arc<ReplicatedChain>,
+    /// The faults that keep this member unready.
     pub faults: ActiveReadinessFaults,
+    /// The latest responses of the other members.
     pub monitor: Arc<PeerMonitor>,
+    /// Publishes the status.
     pub status_sender: watch::Sender<ClusterStatus>,
     /// The maximum lag behind a followed chain at which this member is still ready.
     pub follow_lag_max: Duration,

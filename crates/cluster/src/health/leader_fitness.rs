@@ -110,6 +110,7 @@ pub struct LeaderFitness {
 }
 
 impl LeaderFitness {
+    /// Creates the checks, which begin with [`Self::run`].
     pub fn new(
         chain: Arc<ReplicatedChain>,
         persistence: Arc<PersistenceService>,

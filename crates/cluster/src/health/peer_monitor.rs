@@ -38,6 +38,7 @@ const SYNCING_LEADER_PROBE_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub struct PeerMonitor {
     pub(crate) chain: Arc<ReplicatedChain>,
+    /// The kind of chain that this member runs.
     pub kind: MemberChainKind,
     pub(crate) peers: PeerClient,
     /// Raft's status. When both are held, the peer table is locked before this is borrowed.
@@ -63,6 +64,7 @@ pub(crate) enum HealthProbeError {
 }
 
 impl PeerMonitor {
+    /// Creates the monitor, which begins to probe with [`Self::run`].
     pub fn new(
         chain: Arc<ReplicatedChain>,
         kind: MemberChainKind,

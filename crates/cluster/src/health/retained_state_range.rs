@@ -13,6 +13,7 @@ pub struct StateHistoryRange {
 }
 
 impl StateHistoryRange {
+    /// Reads the range from a store.
     pub fn from_store(store: &Store) -> Self {
         Self { blocks: store.state_retention_blocks(), oldest: store.oldest_state_block() }
     }

@@ -104,9 +104,13 @@ fn last_block_records(
 
 /// The background task that maintains the stored blocks: it seals them into segment files, and
 /// prunes, checks, repairs and backfills them.
+#[derive(Debug)]
 pub struct BlockMaintenanceTask {
+    /// This member's store.
     pub store: Store,
+    /// Sends requests to other members.
     pub peers: PeerClient,
+    /// Spawns tasks that end with the node.
     pub spawner: TaskSpawner,
 }
 

@@ -60,10 +60,15 @@ const PERSIST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PERSIST_POLL_COUNT_MAX: usize = 200;
 
 /// The task that compares the state on disk with the state trie.
+#[derive(Debug)]
 pub struct StateScrubTask {
+    /// This member's chain.
     pub chain: Arc<ReplicatedChain>,
+    /// This member's Raft node.
     pub raft: RaftNode,
+    /// Spawns tasks that end with the node.
     pub spawner: TaskSpawner,
+    /// Limits the rate of the scrub.
     pub throttle: StateScrubThrottle,
     /// The member's faults, to which any damage is reported.
     pub faults: ActiveReadinessFaults,

@@ -133,10 +133,15 @@ fn format_members<'a>(members: impl Iterator<Item = (u64, &'a MemberAddresses)>)
 }
 
 /// The task that bootstraps or joins a cluster while this node has no Raft log.
+#[derive(Debug)]
 pub struct ClusterBootstrapTask {
+    /// This member's Raft node.
     pub raft: RaftNode,
+    /// The connections to other members.
     pub transport: PeerTransport,
-    pub introducer: Arc<PeerAddressAnnouncer>,
+    /// Exchanges introductions with other nodes.
+    pub announcer: Arc<PeerAddressAnnouncer>,
+    /// The faults that keep this member unready.
     pub faults: ActiveReadinessFaults,
     /// The nodes of `--peers`, by their numbers.
     pub peers: BTreeMap<u64, MemberAddresses>,
@@ -162,7 +167,7 @@ impl ClusterBootstrapTask {
     /// peer.
     fn report_wait_reason(&self, reason: &str) {
         let has_log = self.raft.status().borrow().last_log_index.is_some();
-        let is_reported = !has_log && self.introducer.unsupported_peer_message().is_none();
+        let is_reported = !has_log && self.announcer.unsupported_peer_message().is_none();
         self.faults.set(
             ReadinessFault::NoRaftLog,
             is_reported.then(|| format!("this node has not joined a cluster yet: {reason}")),
@@ -174,16 +179,16 @@ impl ClusterBootstrapTask {
         let founder = ClusterBootstrapPolicy { may_bootstrap: self.may_bootstrap };
         let mut logged_reason = String::new();
         while self.raft.status().borrow().last_log_index.is_none() {
-            let local = self.introducer.local_introduction();
+            let local = self.announcer.local_introduction();
             // An initial member that is also a peer is queried at its address in `--members`, which
             // comes last.
-            let others = self.peers.iter().chain(self.introducer.configured_members());
+            let others = self.peers.iter().chain(self.announcer.configured_members());
             let others =
                 others.filter(|(number, _)| **number != node_number_from_raft_id(local.id));
             let responses = others.map(async |(number, member)| {
                 (
                     *number,
-                    self.introducer
+                    self.announcer
                         .exchange_introductions(&member.raft_addr)
                         .await
                         .map_err(|e| e.to_string()),
@@ -194,7 +199,7 @@ impl ClusterBootstrapTask {
                 || !self.has_listened_long_enough(&local, started_at);
             let plan = match (
                 founder.next_step(&local, &responses, may_have_former_cluster),
-                self.introducer.unsupported_peer_message(),
+                self.announcer.unsupported_peer_message(),
             ) {
                 (
                     ClusterBootstrapStep::Bootstrap(_) | ClusterBootstrapStep::Wait(_),
@@ -210,7 +215,7 @@ impl ClusterBootstrapTask {
                     Err(error) => error.to_string(),
                 },
                 ClusterBootstrapStep::Join(address) => {
-                    match self.introducer.exchange_introductions(&address).await {
+                    match self.announcer.exchange_introductions(&address).await {
                         Ok(leader) => {
                             let advice = add_member_hint(&local, &leader);
                             self.faults.set(ReadinessFault::NotMember, advice.clone());
@@ -233,7 +238,7 @@ impl ClusterBootstrapTask {
     }
 
     async fn bootstrap_cluster(&self, ids: &BTreeSet<NodeId>) -> Result<(), MembershipChangeError> {
-        let configured = self.introducer.configured_members();
+        let configured = self.announcer.configured_members();
         let members =
             ids.iter().map(|id| (*id, configured[&node_number_from_raft_id(*id)].clone()));
         self.raft.initialize(members.collect()).await
@@ -243,7 +248,7 @@ impl ClusterBootstrapTask {
     fn was_dialled_by_cluster(&self, responses: &PeerDiscoveryResponses) -> bool {
         let founders: BTreeSet<NodeId> =
             responses.values().flatten().map(|other| other.id).collect();
-        let has_log = |id| !founders.contains(&id) && !self.introducer.is_newcomer(id);
+        let has_log = |id| !founders.contains(&id) && !self.announcer.is_newcomer(id);
         self.transport
             .time_since_inbound_connection(has_log)
             .is_some_and(|silence| silence < FORMER_CLUSTER_LISTEN_PERIOD)

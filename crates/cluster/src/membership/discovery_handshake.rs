@@ -54,6 +54,7 @@ pub struct PeerAddressAnnouncer {
 }
 
 impl PeerAddressAnnouncer {
+    /// Creates the announcer of a node with these configured members and addresses.
     pub fn new(
         monitor: Arc<PeerMonitor>,
         configured_members: BTreeMap<u64, MemberAddresses>,

@@ -15,9 +15,13 @@ const LEADER_CONTACT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const DISCOVERY_ROUND_DELAY: Duration = Duration::from_millis(750);
 
 /// The task that searches for the leader while this member has no contact with it.
+#[derive(Debug)]
 pub struct LeaderDiscoveryTask {
+    /// This member's Raft node.
     pub raft: RaftNode,
-    pub introducer: Arc<PeerAddressAnnouncer>,
+    /// Exchanges introductions with other nodes.
+    pub announcer: Arc<PeerAddressAnnouncer>,
+    /// The faults that keep this member unready.
     pub faults: ActiveReadinessFaults,
     /// How long the leader may be silent before this member searches for it. A leader does not
     /// notify a member that it removes.
@@ -37,7 +41,7 @@ impl LeaderDiscoveryTask {
                 continue;
             }
             if let Some(leader) = self.find_leader().await {
-                let removal = removal_message(&self.introducer.local_introduction(), &leader);
+                let removal = removal_message(&self.announcer.local_introduction(), &leader);
                 if self.faults.set(ReadinessFault::NotMember, removal.clone()) {
                     tracing::error!("{}", removal.unwrap_or_default());
                 }
@@ -56,17 +60,17 @@ impl LeaderDiscoveryTask {
     /// Introduces this node at all addresses that it knows, and then to the leader that those nodes
     /// name. Returns the leader's response.
     async fn find_leader(&self) -> Option<NodeDiscoveryInfo> {
-        let local = self.introducer.local_introduction();
-        let configured = self.introducer.configured_members().values().map(|m| &m.raft_addr);
+        let local = self.announcer.local_introduction();
+        let configured = self.announcer.configured_members().values().map(|m| &m.raft_addr);
         let others =
             local.members.iter().filter(|(id, _)| **id != local.id).map(|(_, address)| address);
         let addresses: BTreeSet<_> = others.chain(configured).collect();
         let requests =
-            addresses.into_iter().map(|address| self.introducer.exchange_introductions(address));
+            addresses.into_iter().map(|address| self.announcer.exchange_introductions(address));
         let responses = futures::future::join_all(requests).await;
         let mut others = responses.iter().flatten().filter(|other| other.id != local.id);
         let address = others.find_map(|other| other.members.get(&other.leader?))?;
-        let leader = self.introducer.exchange_introductions(address).await.ok()?;
+        let leader = self.announcer.exchange_introductions(address).await.ok()?;
         (leader.leader == Some(leader.id) && leader.id != local.id).then_some(leader)
     }
 }

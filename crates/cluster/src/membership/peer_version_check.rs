@@ -13,7 +13,7 @@ use blockraft_primitives::NodeId;
 use blockraft_raft::{PeerHandlerError, PeerRequestHandler, PeerTrafficClass};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, ready};
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
 
 /// How long a vote or a heartbeat on a new connection waits for a probe of its sender. Over a
@@ -26,8 +26,16 @@ const STARTUP_RELEASE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// A transport handler that refuses the requests of incompatible releases, and passes all others to
 /// `inner`.
 pub struct PeerVersionFilter {
+    /// The latest responses of the other members.
     pub monitor: Arc<PeerMonitor>,
+    /// Serves the requests that pass the check.
     pub inner: Arc<dyn PeerRequestHandler>,
+}
+
+impl fmt::Debug for PeerVersionFilter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PeerVersionFilter").finish_non_exhaustive()
+    }
 }
 
 impl PeerRequestHandler for PeerVersionFilter {

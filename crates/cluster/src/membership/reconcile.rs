@@ -24,10 +24,11 @@ use tokio::time::{sleep, timeout};
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The task that reconciles the membership while this member leads.
+#[derive(Debug)]
 pub struct MembershipReconciler {
     raft: RaftNode,
     transport: PeerTransport,
-    introducer: Arc<PeerAddressAnnouncer>,
+    announcer: Arc<PeerAddressAnnouncer>,
     /// Members that were found at their address in the membership, although `--members` names
     /// another one.
     verified_addresses: BTreeSet<NodeId>,
@@ -36,15 +37,16 @@ pub struct MembershipReconciler {
 }
 
 impl MembershipReconciler {
+    /// Creates the task, which does nothing until [`Self::run`] is called.
     pub fn new(
         raft: RaftNode,
         transport: PeerTransport,
-        introducer: Arc<PeerAddressAnnouncer>,
+        announcer: Arc<PeerAddressAnnouncer>,
     ) -> Self {
         Self {
             raft,
             transport,
-            introducer,
+            announcer,
             verified_addresses: BTreeSet::new(),
             logged_refusals: BTreeMap::new(),
         }
@@ -97,10 +99,10 @@ impl MembershipReconciler {
         member: &RaftMemberStatus,
     ) -> Result<(), MembershipChangeError> {
         let configured =
-            self.introducer.configured_members().get(&node_number_from_raft_id(member.id));
+            self.announcer.configured_members().get(&node_number_from_raft_id(member.id));
         let configured =
             configured.filter(|_| !self.verified_addresses.contains(&member.id)).cloned();
-        let expected = self.introducer.take_moved_address(member.id).or_else(|| configured.clone());
+        let expected = self.announcer.take_moved_address(member.id).or_else(|| configured.clone());
         let Some(expected) = expected.filter(|at| at.raft_addr != member.addresses.raft_addr)
         else {
             return Ok(());
@@ -139,14 +141,14 @@ impl MembershipReconciler {
             // A member that may only be slow is not replaced by another machine.
             if missing.is_responsive == Some(false) {
                 candidates.extend(
-                    self.introducer.newcomer_addresses(number).into_iter().map(|at| (number, at)),
+                    self.announcer.newcomer_addresses(number).into_iter().map(|at| (number, at)),
                 );
             }
         }
         // Probe concurrently: a dead machine may time out instead of refusing the connection.
         let found = candidates
             .iter()
-            .map(|(_, addresses)| self.introducer.exchange_introductions(&addresses.raft_addr));
+            .map(|(_, addresses)| self.announcer.exchange_introductions(&addresses.raft_addr));
         let found = futures::future::join_all(found).await;
         for ((number, addresses), found) in candidates.into_iter().zip(found) {
             let Ok(found) = found else { continue };
@@ -160,7 +162,7 @@ impl MembershipReconciler {
                 }
                 RejoinDecision::AddLearner { replaces } => {
                     wait_for_commit(self.raft.add_learner(found.id, addresses, replaces)).await?;
-                    self.introducer.forget_newcomer(found.id);
+                    self.announcer.forget_newcomer(found.id);
                     self.logged_refusals.remove(&number);
                     tracing::info!(
                         node = number,

@@ -25,6 +25,7 @@ const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The addresses that a member may dial, and its record of them in the data directory.
 #[derive(Clone, Debug, Default)]
 pub struct RelocationTracker {
+    /// The addresses that this member may connect to.
     pub policy: PeerDialPolicy,
     history: PeerAddressHistory,
     /// The directory that holds the history; `None` for a single member, which needs none.

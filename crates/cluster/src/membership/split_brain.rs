@@ -25,18 +25,23 @@ const SPLIT_BRAIN_SEARCH_INTERVAL_MIN: Duration = Duration::from_millis(250);
 const SPLIT_BRAIN_SEARCH_INTERVAL_MAX: Duration = Duration::from_secs(4);
 
 /// The task that detects a split brain by searching for a second cluster of the same name.
+#[derive(Debug)]
 pub struct SplitBrainDetector {
+    /// This member's store.
     pub store: Store,
-    pub introducer: Arc<PeerAddressAnnouncer>,
+    /// Exchanges introductions with other nodes.
+    pub announcer: Arc<PeerAddressAnnouncer>,
     /// The addresses of the other members in `--members`, and of those that a restored backup
     /// names.
     pub addresses: BTreeSet<String>,
+    /// Raft's current role, term and members.
     pub raft: watch::Receiver<RaftStatus>,
     /// The activity counters up to which no client has used the chain; `None` if the chain must
     /// never be abandoned.
     pub unused_at: Option<ClientActivityCounters>,
     /// A node of another cluster that has introduced itself, and whose cluster has this machine.
     pub rival_introduction: watch::Receiver<Option<NodeDiscoveryInfo>>,
+    /// The faults that keep this member unready.
     pub faults: ActiveReadinessFaults,
 }
 
@@ -44,7 +49,7 @@ impl SplitBrainDetector {
     /// Keeps this node unready until its first search for a second cluster has finished, if there
     /// are addresses to query. Call it before the tasks that serve clients start.
     pub fn block_clients_until_checked(&mut self) {
-        if !self.addresses.is_empty() && self.introducer.local_introduction().is_single_member() {
+        if !self.addresses.is_empty() && self.announcer.local_introduction().is_single_member() {
             let text = "this node is its cluster's only member, and is checking that no other \
                         known address belongs to an existing cluster before it serves clients";
             self.faults.set(ReadinessFault::SplitBrainCheckPending, Some(text.to_owned()));
@@ -59,7 +64,7 @@ impl SplitBrainDetector {
         let peer_number = loop {
             self.publish_usage();
             let others = self.find_other_nodes().await;
-            match member.finish_search(&self.introducer.local_introduction(), &others) {
+            match member.finish_search(&self.announcer.local_introduction(), &others) {
                 SplitBrainSearchOutcome::YieldToPeerCluster { peer_number } => break peer_number,
                 SplitBrainSearchOutcome::WaitForPeerLeader { peer_number } => {
                     self.faults.set(
@@ -89,11 +94,11 @@ impl SplitBrainDetector {
     /// Returns the nodes that respond at the known addresses or have introduced themselves, while
     /// this node is its cluster's only member.
     async fn find_other_nodes(&self) -> Vec<NodeDiscoveryInfo> {
-        if !self.introducer.local_introduction().is_single_member() {
+        if !self.announcer.local_introduction().is_single_member() {
             return Vec::new();
         }
         let requests =
-            self.addresses.iter().map(|address| self.introducer.exchange_introductions(address));
+            self.addresses.iter().map(|address| self.announcer.exchange_introductions(address));
         let responses = futures::future::join_all(requests).await;
         let visitor = self.rival_introduction.borrow().clone();
         responses.into_iter().flatten().chain(visitor).collect()
@@ -139,7 +144,7 @@ impl SplitBrainDetector {
         self.unused_at = self.unused_at.and_then(|mark| advance_mark_if_unused(mark, &self.store));
         let is_held = self.faults.contains(ReadinessFault::SplitBrainCheckPending)
             || self.faults.contains(ReadinessFault::SplitBrain);
-        self.introducer
+        self.announcer
             .set_usage(ClusterUsageByClients { is_held, is_unused: self.unused_at.is_some() });
     }
 }

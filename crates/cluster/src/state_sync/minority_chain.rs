@@ -22,9 +22,13 @@ use std::sync::Arc;
 const TX_EVIDENCE_BYTES_MAX: usize = 64 << 20;
 
 /// The task that stops the node once a majority of the voters is found to hold another chain.
+#[derive(Debug)]
 pub struct MinorityChainShutdownTask {
+    /// This member's chain.
     pub chain: Arc<ReplicatedChain>,
+    /// The latest responses of the other members.
     pub monitor: Arc<PeerMonitor>,
+    /// The faults that keep this member unready.
     pub faults: ActiveReadinessFaults,
 }
 

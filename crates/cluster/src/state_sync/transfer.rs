@@ -53,14 +53,21 @@ const HOLD_EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 const DONOR_LAG_BLOCK_COUNT_MAX: u64 = 1024;
 
 /// The task that pulls the state from another member whenever this member needs a state transfer.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct StateTransferTask {
+    /// Installs the pulled state.
     pub application: Arc<ChainRaftApplication>,
+    /// Receives the leader's offers, and reports progress to Raft.
     pub transfer: StateTransferHandle,
+    /// Raft's current role, term and members.
     pub raft: watch::Receiver<RaftStatus>,
+    /// The faults that keep this member unready.
     pub faults: ActiveReadinessFaults,
+    /// The connections to other members.
     pub transport: PeerTransport,
+    /// Spawns tasks that end with the node.
     pub spawner: TaskSpawner,
+    /// The latest responses of the other members.
     pub monitor: Arc<PeerMonitor>,
 }
 

@@ -26,7 +26,7 @@ const EXPECTED_HEAD_TIMEOUT: Duration = Duration::from_millis(100);
 const HISTORY_QUERY_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Proposes the Engine API's log entries through the current leader.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct EngineEntryProposer {
     pub(crate) chain: Arc<ReplicatedChain>,
     pub(crate) peers: PeerClient,

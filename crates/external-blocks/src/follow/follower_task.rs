@@ -39,10 +39,15 @@ const TRANSITIONS_RETRY_DELAY: Duration = Duration::from_secs(5);
 const REPORTED_FAILURE_COUNT: u32 = 5;
 
 /// The task that imports the upstream's blocks while this member leads.
+#[derive(Debug)]
 pub struct UpstreamFollowTask {
+    /// The upstream, and the service that responds to members.
     pub service: Arc<FollowService>,
+    /// Validates the fetched blocks, and moves the head.
     pub engine: EngineApiTask,
+    /// Decides whether this member may lead.
     pub fitness: Arc<LeaderFitness>,
+    /// Spawns tasks that end with the node.
     pub spawner: TaskSpawner,
 }
 

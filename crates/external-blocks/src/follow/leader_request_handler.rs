@@ -44,6 +44,7 @@ impl fmt::Debug for FollowService {
 }
 
 impl FollowService {
+    /// Creates the service of a member with these upstream sources.
     pub fn new(
         settings: SettingsService,
         producer: BlockProducerHandle,

@@ -92,6 +92,7 @@ pub(super) struct UpstreamSourceStatus {
 }
 
 /// One URL of the followed chain, with its client and its last observed status.
+#[derive(Debug)]
 pub(super) struct UpstreamSource {
     pub(super) upstream: UpstreamClient,
     pub(super) status: Mutex<UpstreamSourceStatus>,
@@ -110,6 +111,7 @@ pub(super) fn warn_of_unused_follow_flag(number: u64) {
 }
 
 /// All upstream URLs that this member is configured with.
+#[derive(Debug)]
 pub struct UpstreamSources {
     /// The URLs of `--follow`.
     pub(super) block_sources: Vec<Arc<UpstreamSource>>,

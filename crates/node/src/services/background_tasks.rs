@@ -119,7 +119,7 @@ impl NodeTaskHandles {
             TaskLauncher { config, builder, chain, peers: &peers, spawner, kind, faults, monitor };
 
         launcher.start_audit();
-        let (introducer, split_brain) = launcher.start_membership(consensus.restored.as_ref());
+        let (announcer, split_brain) = launcher.start_membership(consensus.restored.as_ref());
         let divergence_failure = launcher.start_divergence_detection(split_brain);
         let cluster = launcher.start_status();
         launcher.start_state_transfer(&consensus, &cluster);
@@ -162,7 +162,7 @@ impl NodeTaskHandles {
                 settings: settings.clone(),
                 development: development.clone(),
                 follow: follow.clone(),
-                introducer,
+                announcer,
                 monitor: launcher.monitor,
                 fitness,
                 reporter: reporter.clone(),
@@ -221,17 +221,17 @@ impl TaskLauncher<'_> {
         let PeerClient { raft, transport, .. } = self.peers;
         let (split_brain_sender, split_brain_receiver) = watch::channel(None);
         let configured = options.members.iter().cloned().collect();
-        let introducer = PeerAddressAnnouncer::new(
+        let announcer = PeerAddressAnnouncer::new(
             self.monitor.clone(),
             configured,
             self.listen_addresses(),
             split_brain_sender,
         );
-        let introducer = Arc::new(introducer);
+        let announcer = Arc::new(announcer);
         let bootstrap = ClusterBootstrapTask {
             raft: raft.clone(),
             transport: transport.clone(),
-            introducer: introducer.clone(),
+            announcer: announcer.clone(),
             faults: self.faults.clone(),
             peers: options.peers.iter().cloned().collect(),
             may_bootstrap: options.bootstrap,
@@ -239,11 +239,11 @@ impl TaskLauncher<'_> {
         };
         spawn_guarded(self.spawner, "founding task", bootstrap.run());
         let reconcile =
-            MembershipReconciler::new(raft.clone(), transport.clone(), introducer.clone());
+            MembershipReconciler::new(raft.clone(), transport.clone(), announcer.clone());
         spawn_guarded(self.spawner, "membership task", reconcile.run());
         let leader_discovery = LeaderDiscoveryTask {
             raft: raft.clone(),
-            introducer: introducer.clone(),
+            announcer: announcer.clone(),
             faults: self.faults.clone(),
             leader_silence_max: Duration::from_millis(2 * options.election_timeout_ms),
         };
@@ -262,14 +262,14 @@ impl TaskLauncher<'_> {
         let mut split_brain = SplitBrainDetector {
             raft: raft.status(),
             store: self.chain.store.clone(),
-            introducer: introducer.clone(),
+            announcer: announcer.clone(),
             addresses: self.known_peer_addresses(restored),
             unused_at: unused_at.filter(|_| self.kind.builds_all_blocks()),
             rival_introduction: split_brain_receiver,
             faults: self.faults.clone(),
         };
         split_brain.block_clients_until_checked();
-        (introducer, split_brain)
+        (announcer, split_brain)
     }
 
     /// Returns the addresses that this node listens at, if they name one host.

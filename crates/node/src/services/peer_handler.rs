@@ -61,7 +61,7 @@ pub(super) struct PeerServices {
     pub(super) settings: SettingsService,
     pub(super) development: DevCommandService,
     pub(super) follow: Arc<FollowService>,
-    pub(super) introducer: Arc<PeerAddressAnnouncer>,
+    pub(super) announcer: Arc<PeerAddressAnnouncer>,
     pub(super) monitor: Arc<PeerMonitor>,
     pub(super) fitness: Arc<LeaderFitness>,
     pub(super) reporter: Arc<ClusterReporter>,
@@ -108,7 +108,7 @@ impl PeerServices {
             }
             .boxed(),
             PeerMessageKind::Introduction => {
-                async move { self.introducer.respond(&payload) }.boxed()
+                async move { self.announcer.respond(&payload) }.boxed()
             }
             PeerMessageKind::Settings => {
                 async move { self.settings.respond(&payload).await }.boxed()

@@ -71,15 +71,25 @@ const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_millis(250);
 const KNOWN_TX_BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The task that validates clients' raw transactions and submits them to the leader.
+#[derive(Debug)]
 pub struct TransactionGateway {
+    /// This member's chain.
     pub chain: Arc<ReplicatedChain>,
+    /// This member's Raft id.
     pub node_id: NodeId,
+    /// Raft's current role, term and members.
     pub raft_status: watch::Receiver<RaftStatus>,
+    /// The published status, with any cause that stops writes.
     pub cluster: watch::Receiver<ClusterStatus>,
+    /// Receives the batches while this member leads.
     pub producer: BlockProducerHandle,
+    /// Sends requests to other members.
     pub peers: PeerClient,
+    /// The faults that keep this member unready.
     pub faults: ActiveReadinessFaults,
+    /// This member's requirements beyond the chain's rules.
     pub submission_rules: LocalTxSubmissionRules,
+    /// Decodes transactions and recovers their senders.
     pub sender_recovery: Arc<SenderRecoveryService>,
 }
 

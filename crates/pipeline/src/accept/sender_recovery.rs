@@ -73,6 +73,7 @@ pub struct SenderRecoveryService {
 pub(crate) type CpuCorePermit = Option<OwnedSemaphorePermit>;
 
 impl SenderRecoveryService {
+    /// Creates the service, which shares its work as `policy` allows.
     pub fn new(
         node_id: NodeId,
         raft_status: watch::Receiver<RaftStatus>,

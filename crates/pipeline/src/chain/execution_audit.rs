@@ -65,6 +65,7 @@ struct AuditQueue {
 /// An applied block with everything that executing it again needs.
 #[derive(Debug)]
 pub struct BlockAuditJob {
+    /// The block and its state diff.
     pub committed: CommittedBlock,
     source: AppendedBlockSource,
     settings: Arc<ReplicatedSettings>,
@@ -102,6 +103,7 @@ pub enum AuditSkipReason {
 }
 
 impl AuditSkipReason {
+    /// Returns the reason that a failed read of the state stands for.
     pub fn from_read_error(error: &StateReadError) -> Self {
         match error {
             StateReadError::Pruned { .. } => Self::Pruned,
@@ -168,6 +170,7 @@ impl ExecutionAudit {
             .increment(used.as_micros() as u64);
     }
 
+    /// Returns the number of applied blocks that were offered for an audit.
     pub fn offered_block_count(&self) -> u64 {
         self.offered_block_count.load(Ordering::Relaxed)
     }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[derive(Debug, Default)]
 pub struct WorkForPeersTotals {
     pub(crate) executed_transactions: AtomicU64,
+    /// The number of senders that were recovered for others.
     pub recovered_senders: AtomicU64,
 }
 

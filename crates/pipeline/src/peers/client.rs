@@ -8,10 +8,13 @@ use tokio::sync::watch;
 /// Sends requests to other members; cheap to clone.
 #[derive(Clone, Debug)]
 pub struct PeerClient {
+    /// The connections to other members.
     pub transport: PeerTransport,
+    /// This member's Raft node.
     pub raft: RaftNode,
     /// Index of the last entry that was applied here.
     pub applied_index: watch::Receiver<u64>,
+    /// The last reading of the leader's clock.
     pub leader_clock: LeaderClockCache,
 }
 
@@ -29,7 +32,12 @@ pub enum PeerRequestError {
     NoResponse(PeerTransportError),
     /// The response does not decode.
     #[error("malformed response from node {}: {source}", node_number_from_raft_id(*peer))]
-    Malformed { peer: NodeId, source: MalformedMessageError },
+    Malformed {
+        /// The member that responded.
+        peer: NodeId,
+        /// The decoding error.
+        source: MalformedMessageError,
+    },
 }
 
 impl From<PeerTransportError> for PeerRequestError {

@@ -29,10 +29,18 @@ pub enum PeerDeadlineMessage {
     /// A request for the receiver's clock; the response is [`encode_clock_response`].
     ReadClock,
     /// A request of another kind, which is to be served with this deadline.
-    Request { deadline: RequestDeadline, kind: PeerMessageKind, payload: Bytes },
+    Request {
+        /// The deadline, on the receiver's clock.
+        deadline: RequestDeadline,
+        /// The kind of the request.
+        kind: PeerMessageKind,
+        /// The encoded request.
+        payload: Bytes,
+    },
 }
 
 impl PeerDeadlineMessage {
+    /// Decodes the payload of a message of this kind.
     pub fn decode(mut payload: Bytes) -> Result<Self, MalformedMessageError> {
         if payload.is_empty() {
             return Ok(Self::ReadClock);

@@ -36,8 +36,10 @@ pub(crate) struct TransferChunkRequest {
 /// The reason why a state transfer part could not be fetched.
 #[derive(Debug, thiserror::Error)]
 pub enum StateDownloadError {
+    /// The request failed.
     #[error(transparent)]
     Transport(#[from] PeerTransportError),
+    /// The response does not decode.
     #[error("{0}")]
     Malformed(String),
 }

@@ -4,10 +4,11 @@ use crate::clock::BlockTimestampClock;
 use blockraft_primitives::NodeId;
 use blockraft_replica::BlockBuildRequest;
 use futures::{future::BoxFuture, stream::BoxStream};
+use std::fmt::Debug;
 
 /// Decides whether this member is fit to lead. The checks need the other members' health, so a
 /// higher crate implements them.
-pub trait ProducerFitness: Send + Sync {
+pub trait ProducerFitness: Debug + Send + Sync {
     /// Returns the clock for block timestamps, which the checks compare with the other members'.
     fn block_clock(&self) -> BlockTimestampClock;
 

@@ -146,6 +146,7 @@ pub struct BlockProducerOptions {
 }
 
 /// The async task that drives the [`BlockProducer`] and performs its actions.
+#[derive(Debug)]
 pub struct BlockProducerTask {
     producer: BlockProducer<TxBatchSubmitter>,
     chain: Arc<ReplicatedChain>,

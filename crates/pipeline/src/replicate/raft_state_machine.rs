@@ -34,10 +34,15 @@ const SKIPPED_ENTRY_READ_BYTES_MAX: usize = 4 << 20;
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Applies committed entries to the chain, with backpressure when persistence falls behind.
+#[derive(Debug)]
 pub struct ChainRaftApplication {
+    /// This member's chain.
     pub chain: Arc<ReplicatedChain>,
+    /// Writes applied blocks to disk.
     pub persistence: Arc<PersistenceService>,
+    /// Serves this member's state to others.
     pub donor: StateTransferDonorService,
+    /// The committed entries that wait for a state transfer.
     pub skipped_entries: SkippedLogEntryTracker,
     /// Index of the last applied entry, for tasks that wait for it.
     pub applied_index_sender: watch::Sender<u64>,

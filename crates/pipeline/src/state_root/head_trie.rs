@@ -19,7 +19,6 @@ use alloy_consensus::Header;
 use alloy_primitives::B256;
 use blockraft_primitives::{
     BlockDiffLayer, LayeredState, StateDiff, StateDiffIndex, StateReadError,
-    limits::ENGINE_PAYLOAD_STATE_KEYS_MAX,
 };
 use blockraft_replica::{UnappliedBlock, unapplied_blocks_above_head};
 use blockraft_storage::Store;
@@ -79,6 +78,8 @@ const POSTPONED_MAINTENANCE_COUNT_MAX: usize = 2;
 const UNWOUND_KEY_BYTES: usize = 2048;
 /// Number of keys that may always be unwound in the trie, regardless of the memory limit.
 const UNWOUND_KEY_COUNT_MIN: usize = 10_000;
+/// Maximum number of keys that are unwound in the trie, regardless of the memory limit.
+const UNWOUND_KEY_COUNT_MAX: usize = 4_000_000;
 
 /// The state diff of a block that is in the trie but not yet applied to the store.
 #[derive(Debug)]
@@ -400,8 +401,7 @@ impl HeadStateTrie {
             return Ok(true);
         }
         let within_limit = self.memory_bytes_max / UNWOUND_KEY_BYTES;
-        let key_count_max =
-            within_limit.clamp(UNWOUND_KEY_COUNT_MIN, ENGINE_PAYLOAD_STATE_KEYS_MAX);
+        let key_count_max = within_limit.clamp(UNWOUND_KEY_COUNT_MIN, UNWOUND_KEY_COUNT_MAX);
         let unwind_diff = match self.store.reverse_diff_since(target.number, key_count_max) {
             Err(StateReadError::Pruned { .. }) => return Ok(false),
             unwind_diff => unwind_diff?,
@@ -492,7 +492,7 @@ impl HeadStateTrie {
         };
         let layers = cell.unapplied_changes.iter().enumerate().map(layer).collect();
         let state = LayeredState {
-            base: self.store.state_view_with_edits(head, None)?.without_fork_base(),
+            base: self.store.state_view_with_edits(head, None)?.local_state_only(),
             layers,
         };
         for UnappliedBlockDiff { diff, .. } in reverted {

@@ -93,7 +93,7 @@ impl HeadStateTrie {
             }
             unwind_diff => unwind_diff?,
         };
-        let head_state = self.store.state_view_with_edits(head, None)?.without_fork_base();
+        let head_state = self.store.state_view_with_edits(head, None)?.local_state_only();
         let undo_diffs = [
             compute_undo_diff(&head_state, &unwind_diff)?,
             compute_undo_diff(&head_state, changes)?,

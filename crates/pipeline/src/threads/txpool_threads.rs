@@ -15,6 +15,7 @@ const PARALLEL_UPDATE_TX_COUNT_MIN: usize = 512;
 
 /// The threads that apply large log entries to the transaction pool. Only a node with enough cores
 /// has them.
+#[derive(Debug)]
 pub struct TxPoolUpdateThreads {
     pool: LazyThreadPool,
     thread_count: usize,

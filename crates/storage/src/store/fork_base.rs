@@ -52,7 +52,7 @@ impl Store {
         &self,
         accounts: impl Iterator<Item = Address>,
     ) -> Vec<Address> {
-        let local = self.state_view(self.head_number()).map(StateView::without_fork_base);
+        let local = self.state_view(self.head_number()).map(StateView::local_state_only);
         let is_local =
             |address| local.as_ref().is_ok_and(|view| matches!(view.account(address), Ok(Some(_))));
         accounts.filter(|address| !is_local(*address)).collect()

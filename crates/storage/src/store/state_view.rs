@@ -84,7 +84,7 @@ impl StateView {
 
     /// Returns the same view without a fork's upstream state, which leaves the local state that the
     /// trie commits to.
-    pub fn without_fork_base(self) -> Self {
+    pub fn local_state_only(self) -> Self {
         Self { fork_base: None, ..self }
     }
 

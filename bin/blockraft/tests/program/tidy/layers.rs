@@ -4,7 +4,7 @@ use super::{assert_no_violations, files_ending, is_test, manifests, read, root, 
 use std::{collections::BTreeMap, fs, path::Path};
 
 /// Low to high: a crate may depend on those before it.
-const ORDER: [&str; 28] = [
+const ORDER: [&str; 32] = [
     "blockraft-keccak",
     "blockraft-ecrecover",
     "blockraft-primitives",
@@ -25,6 +25,9 @@ const ORDER: [&str; 28] = [
     "blockraft-storage",
     "blockraft-raft",
     "blockraft-api",
+    "blockraft-pipeline",
+    "blockraft-cluster",
+    "blockraft-external-blocks",
     "blockraft-node",
     "blockraft-rpc",
     "blockraft-rpc-dev",
@@ -33,7 +36,8 @@ const ORDER: [&str; 28] = [
     "blockraft-cli",
     "blockraft",
     "blockraft-bench",
-    // Last, so that it can only be a development dependency.
+    // Last, so that they can only be development dependencies.
+    "blockraft-test-chain",
     "blockraft-test-support",
 ];
 
@@ -56,6 +60,9 @@ const HOMES: [(&str, &[&str]); 6] = [
             "blockraft-api",
             "blockraft-rpc",
             "blockraft-rpc-dev",
+            "blockraft-pipeline",
+            "blockraft-cluster",
+            "blockraft-external-blocks",
             "blockraft-node",
             "blockraft-launch",
             "blockraft-cli",
@@ -107,33 +114,35 @@ fn path_attributes_stay_inside_their_crate() {
 
 /// Folders of the large crates, low to high: a file may import its own folder and those before it.
 /// Files beside the folders may import all, and all may import them.
-const FOLDERS: [(&str, &[&str]); 5] = [
+const FOLDERS: [(&str, &[&str]); 8] = [
     ("crates/execution", &["rules", "rwset", "evm", "state", "parallel", "block"]),
     ("crates/storage", &["datadir", "mdbx", "log", "state", "chain", "migrate", "store"]),
     ("crates/rpc", &["context", "methods", "dispatch", "pages", "transport"]),
     (
-        "crates/node",
+        "crates/pipeline",
         &[
+            "threads",
             "observe",
             "peers",
-            "compat",
-            "sharing",
+            "prefetch",
+            "state_root",
             "chain",
-            "health",
-            "membership",
-            "settings",
-            "state_sync",
-            "blocks",
-            "import",
-            "engine",
-            "follow",
-            "development",
-            "maintenance",
-            "offline",
-            "admin",
-            "services",
+            "wait",
+            "apply",
+            "replicate",
+            "execute",
+            "pick",
+            "propose",
+            "accept",
+            "modes",
         ],
     ),
+    (
+        "crates/cluster",
+        &["compat", "health", "membership", "settings", "state_sync", "maintenance"],
+    ),
+    ("crates/external-blocks", &["import", "engine", "follow", "replay"]),
+    ("crates/node", &["development", "offline", "admin", "services"]),
     ("bin/cli", &["system", "cli", "commands", "development", "conformance", "reference"]),
 ];
 
@@ -172,11 +181,49 @@ fn modules_import_only_from_lower_layers() {
     );
 }
 
+/// Words of development chains, forks, followed chains and payloads. A hard fork is none of them.
+const OTHER_MODE_WORDS: [&str; 7] =
+    ["development", "dev_", "fork", "upstream", "follow_", "payload", "replay"];
+
+/// The only lines by which the steps of a transaction enter `modes/`, as parts of them.
+const ENTRIES_TO_MODES: [&str; 2] = ["match self.chain.fork_backend()", "self.execute_on_fork("];
+
+#[test]
+fn steps_of_a_transaction_do_not_know_other_modes() {
+    let mut violations = Vec::new();
+    let sources = files_ending(".rs");
+    for step in ["accept", "wait", "pick", "execute", "state_root", "propose"] {
+        let prefix = format!("crates/pipeline/src/{step}");
+        let files: Vec<_> =
+            sources.iter().filter(|file| file.starts_with(&prefix) && !is_test(file)).collect();
+        assert!(!files.is_empty(), "{prefix} exists");
+
+        for file in files {
+            for (number, line) in shipped_lines(&read(file)) {
+                if step == "pick" && ENTRIES_TO_MODES.iter().any(|entry| line.contains(entry)) {
+                    continue;
+                }
+                let line = line.to_lowercase().replace("hardfork", "").replace("hard fork", "");
+                for word in OTHER_MODE_WORDS.iter().filter(|word| line.contains(**word)) {
+                    violations.push(format!("{file}:{number}: {word}"));
+                }
+            }
+        }
+    }
+    assert_no_violations(
+        "other modes have their code in crates/pipeline/src/modes or in a higher crate, and test \
+         methods reach a block as `TestOverrides`",
+        violations,
+    );
+}
+
 #[test]
 fn node_and_rpc_do_not_depend_on_each_other() {
     let manifests = manifests();
+    let parts =
+        ["blockraft-pipeline", "blockraft-cluster", "blockraft-external-blocks", "blockraft-node"];
     for [dependent, dependency] in
-        [["blockraft-node", "blockraft-rpc"], ["blockraft-rpc", "blockraft-node"]]
+        parts.into_iter().flat_map(|part| [[part, "blockraft-rpc"], ["blockraft-rpc", part]])
     {
         let (_, manifest) = &manifests[dependent];
         assert!(

@@ -45,7 +45,7 @@ pub trait ExternalWorkUnits: fmt::Debug + Send + Sync {
 
 /// The task that executes work units (parts of blocks that other members build) on this member's
 /// state.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct WorkUnitExecutor {
     executor: Arc<BlockExecutor>,
     external: Arc<dyn ExternalWorkUnits>,

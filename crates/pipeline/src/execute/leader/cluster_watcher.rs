@@ -12,9 +12,13 @@ use tokio::sync::{
 
 /// Turns changes of leadership, membership and the head into events for the tracker of distributed
 /// block execution.
+#[derive(Debug)]
 pub struct SchedulerEventSource {
+    /// Raft's current role, term and members.
     pub raft_status: watch::Receiver<RaftStatus>,
+    /// Reports each change of the head.
     pub head_changes: broadcast::Receiver<HeadChangeNotification>,
+    /// This member's store.
     pub store: Store,
 }
 

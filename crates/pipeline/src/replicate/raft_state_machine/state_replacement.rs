@@ -17,6 +17,7 @@ use blockraft_storage::{StorageError, Store, state_transfer::StagedGeneration};
 /// A verified state, pulled from another member, that is to replace the local state.
 #[derive(Debug)]
 pub struct VerifiedReplacementState {
+    /// The downloaded state.
     pub staged: StagedGeneration,
     /// The hash of a local head block that is known to have been on the cluster's chain.
     pub confirmed_head: Option<B256>,

@@ -1,5 +1,5 @@
 //! The simulated receiver of a state transfer: it pulls the list of entries in ranges, as the
-//! `node` crate pulls the state.
+//! `cluster` crate pulls the state.
 
 use super::{
     application::{SimAppliedState, SimStateMachine, StatePullRequest},
