@@ -1,16 +1,18 @@
 # A devnet of three members: `docker compose up --build`, then RPC and the live page on 127.0.0.1:8544, which survives the failure
 # of any member. Containers of the same network use http://rpc:8544. The members themselves are on 127.0.0.1:8545 to 8547. The chain
-# is stored in the named volumes. docs/operate/containers.md has the variables, backups and recovery.
+# is stored in the named volumes. docs/operate/containers.md has backups and recovery. Set these variables in the shell or in .env:
 #
 # TEST_METHODS=false     a chain without test methods and unlocked accounts
+# CLUSTER_TEST_KEY=KEY   test methods and signing need this key; the accounts are still the public ones
 # FAUCET=ETHER           clients without the test key may raise a balance to this amount
 # EMPTY_BLOCK_TIME=60    seconds between blocks while there are no transactions
-# GENESIS=FILE           another file of genesis/
+# GENESIS=FILE           another file of genesis/, which is mounted, so a change needs no rebuild
+# DISTRIBUTION=auto      members share execution only where that is faster, instead of always
 # BLOCKRAFT_IMAGE=NAME   run this image instead of building one: `docker compose up --no-build`
 #
 # --profile explorer     Otterscan on 127.0.0.1:5100
 # --profile monitoring   Prometheus on 127.0.0.1:9090 with the alert rules, Grafana on 127.0.0.1:3000 with a dashboard
-# --profile load         transfers, token transfers and swaps at a steady rate
+# --profile load         transfers, token transfers and swaps, LOAD_TPS a second (50 by default)
 # --profile chaos        kills a member every half minute and starts it again
 # --profile fork         three members behind 127.0.0.1:9544 that fork the chain at FORK_URL; TEST_KEY guards their test methods,
 #                        and FORK_MNEMONIC replaces their public accounts

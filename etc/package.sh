@@ -64,7 +64,8 @@ pages() { # folder
     # With everything that they link to, in the same places.
     tar -cf - --exclude=node_modules ./*.md LICENSE-* docs examples genesis bench/README.md rpc-spec/*.json etc/balancers \
         etc/package/node.toml tests/suites/README.md tests/suites/manifest.toml tests/compat/README.md \
-        tests/kubernetes/README.md tests/platforms/README.md | tar -xf - --no-same-owner -C "$1"
+        tests/kubernetes/README.md tests/platforms/README.md docker-compose.yml etc/monitoring/alerts.yml \
+        | tar -xf - --no-same-owner -C "$1"
 }
 
 echo "package: tarball"

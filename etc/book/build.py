@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Builds the manual with mdBook 0.5 into target/book, and checks its local links and their anchors.
 
-Pages link to files outside docs/, which mdBook cannot reach. The pages of docs/SUMMARY.md and the files
-that they link to are therefore collected in a temporary folder that has the repository's layout.
+The book's chapters are the lists of docs/README.md and docs/decisions.md. Pages link to files outside docs/, which mdBook cannot reach.
+The chapters and the files that they link to are therefore collected in a temporary folder that has the repository's layout.
 """
 
 import argparse
@@ -17,10 +17,13 @@ from pathlib import Path
 from urllib.parse import quote, unquote, urlsplit
 
 ROOT = Path(__file__).resolve().parents[2]
-SUMMARY = Path("docs/SUMMARY.md")
+INDEX = Path("docs/README.md")
+DECISIONS = Path("docs/decisions.md")
 BOOK = ROOT / "target/book"
 # The path of a local Markdown link, without its anchor.
 LINK_PATH = re.compile(r"(?<=\]\()[^\s():#]+(?=[#)])")
+# The link with which an item of a list begins, and its indentation.
+LIST_ITEM = re.compile(r"( *)- \[(.+?)\]\((.+?)\)")
 
 
 def resolve(page: Path, link: str) -> Path:
@@ -68,25 +71,37 @@ def collect_page(page: Path, source: Path) -> None:
     write(source / page, LINK_PATH.sub(collect_target, page.read_text("utf-8")).encode())
 
 
-def linked_paths(page: Path) -> list[Path]:
-    return [resolve(page, link) for link in LINK_PATH.findall(page.read_text("utf-8"))]
+def chapter_lines(index: Path, indent: str = "") -> list[str]:
+    """Returns the lists of an index as lines of mdBook's SUMMARY.md. The sections of the main index become parts."""
+    lines = []
+    for line in index.read_text("utf-8").splitlines():
+        if index == INDEX and line.startswith("## "):
+            lines += ["", line.removeprefix("#"), ""]
+        elif item := LIST_ITEM.match(line):
+            page = resolve(index, item[3])
+            lines.append(f"{indent}{item[1]}- [{item[2]}]({page})")
+            if page == DECISIONS:
+                lines += chapter_lines(DECISIONS, indent="  ")
+    return lines
 
 
-def check_index(index: Path, folder: Path) -> list[str]:
-    """Returns a message for each page of the folder that the index lacks, and for each entry without a file."""
-    listed = [index, *linked_paths(index)]
-    pages = [file for file in repository_files(folder) if file.suffix == ".md"]
-    unlisted = [f"{index}: add {page}" for page in pages if page not in listed]
-    return unlisted + [f"{index}: {page} does not exist" for page in listed if not page.exists()]
+def make_summary() -> str:
+    return "\n".join(["# Summary", "", "[Introduction](README.md)", f"[Manual]({INDEX})", *chapter_lines(INDEX), ""])
 
 
-def build() -> None:
+def check_chapters(chapters: list[Path]) -> list[str]:
+    """Returns a message for each page of docs/ that is no chapter, and for each chapter without a file."""
+    pages = [file for file in repository_files(INDEX.parent) if file.suffix == ".md"]
+    unlisted = [f"add {page} to {INDEX} or {DECISIONS}" for page in pages if page not in chapters]
+    return unlisted + [f"{page} is listed, but does not exist" for page in chapters if not page.exists()]
+
+
+def build(summary: str, chapters: list[Path]) -> None:
     with tempfile.TemporaryDirectory() as folder:
         source = Path(folder, "src")
-        for page in linked_paths(SUMMARY):
+        for page in chapters:
             collect_page(page, source)
-        summary = LINK_PATH.sub(lambda link: str(resolve(SUMMARY, link[0])), SUMMARY.read_text("utf-8"))
-        write(source / SUMMARY.name, summary.encode())
+        write(source / "SUMMARY.md", summary.encode())
         shutil.copy("etc/book/book.toml", folder)
         subprocess.run(["mdbook", "build", folder, "--dest-dir", BOOK], check=True)
 
@@ -102,7 +117,7 @@ def check_links() -> list[str]:
                 continue
             target = resolve(page, url.path) if url.path else page
             if not target.is_file():
-                faults.append(f"{page.relative_to(BOOK)}: {link} does not exist, or is not in {SUMMARY}")
+                faults.append(f"{page.relative_to(BOOK)}: {link} does not exist, or is not in {INDEX}")
             elif url.fragment and target in pages and f' id="{unquote(url.fragment)}"' not in pages[target]:
                 faults.append(f"{page.relative_to(BOOK)}: {link} names no heading")
     return faults
@@ -114,9 +129,11 @@ def main() -> None:
     if not shutil.which("mdbook"):
         sys.exit("mdbook is missing; install it with: cargo install --locked mdbook@0.5.2")
 
-    faults = check_index(SUMMARY, Path("docs")) + check_index(Path("docs/decisions.md"), Path("docs/decisions"))
+    summary = make_summary()
+    chapters = [Path(path) for path in LINK_PATH.findall(summary)]
+    faults = check_chapters(chapters)
     if not faults:
-        build()
+        build(summary, chapters)
         faults = check_links()
     if faults:
         sys.exit("\n".join(faults))

@@ -8,7 +8,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: No member leads. Reads go on, transactions wait and then fail.
-          action: See which members run, and start the others. docs/operate/failures.md
+          action: See which members run, and start the others. docs/operate/monitoring.md
 
       - alert: BlockraftWritesStopped
         expr: min by (job, cause) (blockraft_writes_stopped{cause!~"noLeader|readOnly"}) == 1
@@ -69,7 +69,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: No URL of the followed chain answers. Reads are stale, and transactions fail.
-          action: Ask `blockraft status` for the error. docs/operate/follow.md
+          action: Ask `blockraft status` for the error. docs/operate/existing-chain.md
 
       - alert: BlockraftDiskFilling
         expr: predict_linear(blockraft_storage_free_bytes[6h], 24 * 3600) < 0
@@ -77,7 +77,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The disk of {{ $labels.instance }} ({{ $labels.part }}) is full within a day."
-          action: Make room, or keep less history. docs/operate/sizing.md
+          action: Make room, or keep less history. docs/operate/deploy.md
 
       - alert: BlockraftDiskFull
         expr: blockraft_storage_free_bytes < 1e9
@@ -150,14 +150,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The transaction pool is more than 80 % full.
-          action: Reduce the load, or raise the gas limit. docs/use/fees.md
+          action: Reduce the load, or raise the gas limit. docs/use/blocks.md
 
       - alert: BlockraftPoolEvicting
         expr: max by (job) (increase(blockraft_txpool_evicted_transactions_total[10m])) > 0
         labels: { severity: warning }
         annotations:
           summary: The pool has evicted acknowledged transactions.
-          action: Look for senders with nonce gaps, or reduce the load. docs/use/fees.md
+          action: Look for senders with nonce gaps, or reduce the load. docs/use/blocks.md
 
       - alert: BlockraftBaseFeeHigh
         expr: max by (job) (blockraft_block_base_fee_wei) > 100e9
@@ -165,7 +165,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The base fee is above 100 gwei.
-          action: Reduce the load, or raise the gas limit. docs/use/fees.md
+          action: Reduce the load, or raise the gas limit. docs/use/blocks.md
 
       - alert: BlockraftLeaderChanges
         expr: max by (job) (increase(blockraft_raft_leader_changes_seen_total[15m])) > 5
@@ -182,7 +182,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: The forwarder {{ $labels.instance }} does not respond.
-          action: Start it again. docs/operate/deploy.md
+          action: Start it again. docs/operate/forwarder.md
 
       - alert: BlockraftForwarderHasNoMember
         expr: max by (job, instance) (blockraft_forwarder_member_ready) == 0
@@ -190,7 +190,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: The forwarder {{ $labels.instance }} reaches no ready member.
-          action: Its log and /forwarder/status say why. docs/operate/deploy.md
+          action: Its log and /forwarder/status say why. docs/operate/forwarder.md
 
       - alert: BlockraftForwarderLacksMember
         expr: blockraft_forwarder_member_ready == 0
@@ -205,7 +205,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The forwarder {{ $labels.instance }} has failed requests.
-          action: Its log says why. docs/use/cluster-address.md
+          action: Its log says why. docs/operate/forwarder.md
 
       - alert: BlockraftForwarderCertificateEnds
         expr: blockraft_forwarder_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
@@ -213,4 +213,4 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The certificate of the forwarder {{ $labels.instance }} ends within two weeks.
-          action: Renew it and replace the files. docs/operate/public.md
+          action: Renew it and replace the files. docs/operate/forwarder.md

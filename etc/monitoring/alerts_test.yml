@@ -61,7 +61,7 @@ tests:
           - exp_labels: { job: blockraft, severity: critical }
             exp_annotations:
               summary: No member leads. Reads go on, transactions wait and then fail.
-              action: See which members run, and start the others. docs/operate/failures.md
+              action: See which members run, and start the others. docs/operate/monitoring.md
       - eval_time: 3m
         alertname: BlockraftNoBlocks
         exp_alerts:
@@ -143,7 +143,7 @@ tests:
           - exp_labels: { job: blockraft, instance: "node2:8545", part: state, severity: warning }
             exp_annotations:
               summary: "The disk of node2:8545 (state) is full within a day."
-              action: Make room, or keep less history. docs/operate/sizing.md
+              action: Make room, or keep less history. docs/operate/deploy.md
       - { eval_time: 19h, alertname: BlockraftDiskFull }
       - eval_time: 21h
         alertname: BlockraftDiskFull
@@ -195,7 +195,7 @@ tests:
           - exp_labels: { job: blockraft, severity: critical }
             exp_annotations:
               summary: No URL of the followed chain answers. Reads are stale, and transactions fail.
-              action: Ask `blockraft status` for the error. docs/operate/follow.md
+              action: Ask `blockraft status` for the error. docs/operate/existing-chain.md
 
   # The execution audit finds a difference after a minute.
   - interval: 5s
@@ -225,7 +225,7 @@ tests:
           - exp_labels: { job: blockraft, severity: warning }
             exp_annotations:
               summary: The transaction pool is more than 80 % full.
-              action: Reduce the load, or raise the gas limit. docs/use/fees.md
+              action: Reduce the load, or raise the gas limit. docs/use/blocks.md
       - { eval_time: 55s, alertname: BlockraftPoolEvicting }
       - eval_time: 8m
         alertname: BlockraftPoolEvicting
@@ -233,7 +233,7 @@ tests:
           - exp_labels: { job: blockraft, severity: warning }
             exp_annotations:
               summary: The pool has evicted acknowledged transactions.
-              action: Look for senders with nonce gaps, or reduce the load. docs/use/fees.md
+              action: Look for senders with nonce gaps, or reduce the load. docs/use/blocks.md
       - { eval_time: 55s, alertname: BlockraftBaseFeeHigh }
       - eval_time: 8m
         alertname: BlockraftBaseFeeHigh
@@ -241,7 +241,7 @@ tests:
           - exp_labels: { job: blockraft, severity: warning }
             exp_annotations:
               summary: The base fee is above 100 gwei.
-              action: Reduce the load, or raise the gas limit. docs/use/fees.md
+              action: Reduce the load, or raise the gas limit. docs/use/blocks.md
 
   # After a minute one forwarder dies, and the other loses a member. Two minutes later it loses the last one.
   - interval: 5s
@@ -262,7 +262,7 @@ tests:
           - exp_labels: { job: blockraft-forwarder, instance: "rpc1:8544", severity: critical }
             exp_annotations:
               summary: The forwarder rpc1:8544 does not respond.
-              action: Start it again. docs/operate/deploy.md
+              action: Start it again. docs/operate/forwarder.md
       - { eval_time: 3m, alertname: BlockraftForwarderHasNoMember }
       - eval_time: 4m
         alertname: BlockraftForwarderHasNoMember
@@ -270,7 +270,7 @@ tests:
           - exp_labels: { job: blockraft-forwarder, instance: "rpc2:8544", severity: critical }
             exp_annotations:
               summary: The forwarder rpc2:8544 reaches no ready member.
-              action: Its log and /forwarder/status say why. docs/operate/deploy.md
+              action: Its log and /forwarder/status say why. docs/operate/forwarder.md
       - { eval_time: 70s, alertname: BlockraftForwarderLacksMember }
       - eval_time: 150s
         alertname: BlockraftForwarderLacksMember
@@ -286,7 +286,7 @@ tests:
           - exp_labels: { job: blockraft-forwarder, instance: "rpc2:8544", severity: warning }
             exp_annotations:
               summary: The forwarder rpc2:8544 has failed requests.
-              action: Its log says why. docs/use/cluster-address.md
+              action: Its log says why. docs/operate/forwarder.md
       - { eval_time: 70s, alertname: BlockraftForwarderCertificateEnds }
       - eval_time: 62m
         alertname: BlockraftForwarderCertificateEnds
@@ -294,4 +294,4 @@ tests:
           - exp_labels: { job: blockraft-forwarder, instance: "rpc2:8544", severity: warning }
             exp_annotations:
               summary: The certificate of the forwarder rpc2:8544 ends within two weeks.
-              action: Renew it and replace the files. docs/operate/public.md
+              action: Renew it and replace the files. docs/operate/forwarder.md

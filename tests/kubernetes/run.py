@@ -275,7 +275,7 @@ def test_life_cycle(chain):
 
 
 def test_restore(restored, backup):
-    """Follows the steps of docs/operate/kubernetes.md."""
+    """Follows the steps of docs/operate/containers.md."""
     name = restored.name
     spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
     claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": f"data-{name}-1"}, "spec": spec}

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the commands of docs/operate/deploy.md on hosts in namespaces, with the Debian package, systemd and nftables, while viem pays.
+"""Runs the procedures of docs/operate/ on hosts in namespaces, with the Debian package, systemd and nftables, while viem pays.
 
 Usage: deploy.py BLOCKRAFT [PACKAGE]. Without PACKAGE, it builds one around the program.
 Needs root, and Debian's packages systemd, nftables, haproxy, iproute2, openssh-client, procps and curl.
@@ -30,6 +30,7 @@ ACCOUNT = "0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266"
 PRIVATE_KEY = "0xac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80"
 HOST_ADDRESSES = {f"node{number}": f"192.0.2.{number}" for number in range(1, 6)} | {"lb": "192.0.2.9"}
 PORTS = [8544, 8545, 8645]
+PAGES = ["deploy.md", "forwarder.md", "members.md", "certificates.md", "upgrade.md"]
 STARTED_AT = time.monotonic()
 
 
@@ -38,9 +39,9 @@ def step(title: str) -> None:
 
 
 def page_commands(heading: str) -> list[str]:
-    """Returns the commands in one section of the page. A command may continue on further lines."""
-    page = (ROOT / "docs/operate/deploy.md").read_text()
-    section = page.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    """Returns the commands in one section of the pages. A command may continue on further lines."""
+    pages = [(ROOT / "docs/operate" / name).read_text() for name in PAGES]
+    [section] = [rest.split("\n## ")[0] for page in pages for rest in page.split(f"\n## {heading}\n")[1:]]
     code = "".join(textwrap.dedent(block) for block in re.findall(r"```sh\n(.*?) *```", section, re.DOTALL))
     return re.split(r"(?<!\\)(?<!&&)\n", code.replace("ADDRESS", ACCOUNT).strip())
 
@@ -92,7 +93,7 @@ class Site:
         return output
 
     def follow(self, heading: str, commands_max: int) -> None:
-        """Runs the commands of one section of the page."""
+        """Runs the commands of one section of the pages."""
         commands = page_commands(heading)
         step(f"{heading}: {len(commands)} commands")
         assert len(commands) <= commands_max, commands
@@ -311,7 +312,10 @@ def run_scenario(site: Site, node_modules: str) -> None:
     site.follow("Add a machine", 5)
     assert len(site.cluster()["members"]) == 4
     site.follow("Remove a machine", 4)
-    site.follow("Upgrade", 2)
+    step("Upgrade the members, of which node4 has replaced node2")
+    backup, upgrade = page_commands("Upgrade the members")
+    site.run(backup)
+    site.run(upgrade.replace("node2", "node4"))
     wait_for_traffic()
 
     check_restarts(site)

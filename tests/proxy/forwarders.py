@@ -21,7 +21,7 @@ QUIET = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
 
 
 def configure(work, front, ports):
-    """Changes the file as docs/operate/deploy.md does, and adds a socket for the servers' states."""
+    """Changes the file as docs/operate/forwarder.md says, and adds a socket for the servers' states."""
     text = "".join(line for line in CONFIG.read_text().splitlines(keepends=True) if "node3" not in line)
     for old, new in [(9545, front), (8545, ports[0]), (8546, ports[1])]:
         text = text.replace(f":{old}", f":{new}")

@@ -4,7 +4,7 @@ Usage: differential.py ANVIL BLOCKRAFT [FIRST-SEED [SEED-COUNT]]
 
 Every second seed also runs a scenario with batches: a large state, a chain that begins above block 0, or a fork.
 
-A difference is allowed only through `kept`, which must name a row of docs/use/anvil-differences.md.
+A difference is allowed only through `kept`, which must name a row of docs/use/test-methods.md.
 """
 
 import json
@@ -21,7 +21,7 @@ from steps import ACCOUNTS, CONTRACTS, SIGNERS, TIME_STEP, Call, Step
 
 SEED_COUNT = 30
 STEP_COUNT = 100
-TABLE = Path(__file__).parent / "../../../docs/use/anvil-differences.md"
+TABLE = Path(__file__).parent / "../../../docs/use/test-methods.md"
 ROWS = set(re.findall(r"^\| ([^|]+?) \|", TABLE.read_text(), re.MULTILINE))
 
 

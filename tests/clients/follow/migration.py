@@ -1,4 +1,4 @@
-"""Runs the commands of docs/operate/private-chains.md, without pauses, against a Clique node of EthereumJS."""
+"""Runs the first procedure of docs/operate/existing-chain.md, without pauses, against a Clique node of EthereumJS."""
 
 import hashlib
 import json
@@ -19,6 +19,14 @@ HEADER = (
     "extraData mixHash nonce #baseFeePerGas"
 )
 USER, SIGNER = SIGNERS[:2]
+# The steps of docs/operate/members.md, to which the page refers.
+ADD_MEMBERS = [
+    "node --node-id 2 --genesis genesis.json --raft-addr 0.0.0.0:8645 --rpc-addr 0.0.0.0:8545 --bootstrap false",
+    "member add 2=node2:8645/node2:8545",
+    "member add 3=node3:8645/node3:8545",
+    "member list  # until they have no lag",
+    "member promote 2 3",
+]
 
 
 def install(test):
@@ -63,9 +71,12 @@ def encode(block, sent):
 
 
 def page_commands():
-    page = (HERE.parents[2] / "docs/operate/private-chains.md").read_text()
-    script = "".join(re.findall(r"```sh\n(.*?)```", page, re.DOTALL)).replace("\\\n", "")
-    return [line.removeprefix("blockraft ") for line in script.splitlines() if line.startswith("blockraft ")]
+    """Returns the procedure's commands, with those that add two members after the first one has started."""
+    page = (HERE.parents[2] / "docs/operate/existing-chain.md").read_text()
+    section = page.split("\n## Move a chain with an export file\n")[1].split("\n## ")[0]
+    commands = re.findall(r"^ +blockraft (.*)", section, re.MULTILINE)
+    after_start = next(index for index, command in enumerate(commands) if command.startswith("node ")) + 1
+    return commands[:after_start] + ADD_MEMBERS + commands[after_start:]
 
 
 def test_the_migration_page_runs_as_a_script(test):
