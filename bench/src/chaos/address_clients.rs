@@ -1,5 +1,5 @@
-//! The clients of the cluster address in a chaos run: payers that follow `errors.md`, readers and
-//! listeners. Some of each kind use HTTP, and the others share a WebSocket.
+//! The clients of the cluster address in a chaos run: payers that follow `docs/use/clients.md`,
+//! readers and listeners. Some of each kind use HTTP, and the others share a WebSocket.
 
 use super::{
     address_connection::{ClientPatience, RecordedClient},

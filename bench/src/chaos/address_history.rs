@@ -23,7 +23,7 @@ const READ_WAIT_MAX: Duration = Duration::from_secs(20);
 /// The longest wait for a write at the cluster address, according to the manual.
 const WRITE_WAIT_MAX: Duration = Duration::from_secs(45);
 
-/// Parts of the errors that `errors.md` lists as without effect.
+/// Parts of the errors that `docs/use/clients.md` lists as without effect.
 const ERRORS_WITHOUT_EFFECT: [&str; 10] = [
     "no leader",
     "writes are stopped",

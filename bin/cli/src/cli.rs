@@ -111,8 +111,8 @@ pub(crate) enum CliCommand {
     /// Upload a project's compiled contracts to a running development chain, so that it can decode
     /// their calls, events and errors.
     Artifacts(ArtifactUploadArgs),
-    /// Run a cluster address: an RPC proxy that divides requests among the members and fails over
-    /// between them.
+    /// Run a forwarder, which serves one address for all members, divides requests among them and
+    /// fails over between them.
     Forward(RpcForwarderArgs),
     /// Run one member of a cluster.
     Node(Box<NodeArgs>),

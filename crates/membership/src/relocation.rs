@@ -3,6 +3,19 @@
 //! A cluster whose `--members` shares no address with its stored membership has moved, or is a copy
 //! of one that still runs. A copy has the Raft ids of its original, so it must never connect to it.
 //! No stored address is probed to tell the two apart: it may be silent, or an alias.
+//!
+//! A starting member compares the addresses *listed* in `--members` with those *stored* in its data
+//! directory:
+//!
+//! - If the list has a stored address, names only this member, or is absent, at most some members
+//!   have moved. It dials the stored and the listed addresses.
+//! - If the listed addresses are new, but it still listens at its stored one, the hosts were
+//!   renamed. It also dials both.
+//! - If the list has only addresses that the others have left, and it has not moved back itself,
+//!   its configuration is out of date. It dials the stored addresses.
+//! - If it is back at the addresses from before a move, it dials the listed ones, and those of the
+//!   members that it knew there and has not dialled since.
+//! - Otherwise the cluster has moved or was copied, and it dials only the listed addresses.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

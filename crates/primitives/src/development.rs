@@ -158,8 +158,9 @@ pub enum DevelopmentCommand {
         /// The number of the block that becomes the head.
         number: u64,
     },
-    /// Edits accounts as [`Self::Edit`] does, and records that they come from a saved state. It
-    /// needs cluster version 9.
+    /// Edits accounts as [`Self::Edit`] does, and records that they come from a saved state. A
+    /// visible block keeps its root, so a load without blocks can only make edits. It needs cluster
+    /// version 9.
     LoadAccounts(Vec<AccountEdit>),
 }
 

@@ -433,10 +433,12 @@ pub const RPC_REQUEST_BYTES_MAX: u32 = 5 * 1024 * 1024;
 /// Maximum size of an RPC response body, in bytes (geth: 25 MB per batch). At the limit: refuses.
 pub const RPC_RESPONSE_BYTES_MAX: u32 = 25 * 1024 * 1024;
 /// Maximum size of an RPC response with the transactions, receipts or logs of one block, in bytes
-/// (reth: 160 MB). At the limit: refuses.
+/// (reth: 160 MB). In a batch, only the first call may exceed the usual limit. At the limit:
+/// refuses.
 pub const RPC_BLOCK_RESPONSE_BYTES_MAX: usize = 224 * 1024 * 1024;
 /// Number of JSON values that one RPC parameter may have regardless of its size; an array counts
-/// twice and an object three times. At the limit: refuses.
+/// twice and an object three times. A `tracerConfig` may thus have about 3,000 objects, and typed
+/// data about 10,000. At the limit: refuses.
 pub const RPC_PARAM_VALUE_COUNT_BASE: usize = 128 * 1024;
 /// Minimum JSON text that an RPC parameter needs for each value beyond the base allowance, in
 /// bytes. At the limit: refuses.
@@ -446,7 +448,8 @@ pub const RPC_BATCH_LEN_MAX: u32 = 1000;
 /// Timeout for a whole RPC batch, in milliseconds. At the limit: refuses.
 pub const RPC_BATCH_TIMEOUT_MS: u64 = 30_000;
 /// Maximum number of connections to the RPC port; the one that has been idle for longest is evicted
-/// first. At the limit: evicts.
+/// first. A member has at most half of its limit on open files, and a forwarder a quarter. At the
+/// limit: evicts.
 pub const RPC_CONNECTION_COUNT_MAX: usize = 2_000;
 /// Idle timeout of an RPC connection, in milliseconds (geth: 120 s). At the limit: closes.
 pub const RPC_IDLE_TIMEOUT_MS: u64 = 120_000;
@@ -570,14 +573,14 @@ pub const WEB_UI_CLIENT_COUNT_MAX: usize = 64;
 /// How long a request waits for the block that its `x-blockraft-min-block` header requires, in
 /// milliseconds. At the limit: refuses.
 pub const RPC_BLOCK_CATCH_UP_TIMEOUT_MS: u64 = 5_000;
-/// How long the cluster's forwarding RPC endpoint retries a request that no member serves, in
-/// milliseconds. At the limit: refuses.
+/// How long the forwarder retries a request that no member serves, in milliseconds. At the limit:
+/// refuses.
 pub const RPC_FORWARDER_RETRY_TIMEOUT_MS: u64 = 10_000;
-/// How long a request can still enter the Raft log after the cluster's forwarding RPC endpoint has
-/// given up on it, in milliseconds. At the limit: refuses.
+/// How long a request can still enter the Raft log after the forwarder has given up on it, in
+/// milliseconds. At the limit: refuses.
 pub const RPC_FORWARDER_DEADLINE_MS: u64 = 3_000;
-/// Maximum number of members that the cluster's forwarding RPC endpoint uses in addition to those
-/// that it was given. At the limit: clamps.
+/// Maximum number of members that the forwarder uses in addition to those that it was given. At the
+/// limit: clamps.
 pub const RPC_FORWARDER_DISCOVERED_COUNT_MAX: usize = 64;
 /// Maximum number of retained head changes from which a subscription catches up or resumes, and
 /// of retained unwinds from which a filter continues. At the limit: evicts.
@@ -588,14 +591,14 @@ pub const HEAD_HISTORY_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum number of filters installed on one node; the least recently polled is evicted first.
 /// At the limit: evicts.
 pub const RPC_FILTER_COUNT_MAX: usize = 1000;
-/// Maximum number of filters whose cursors the cluster's forwarding RPC endpoint holds; the least
-/// recently polled is evicted first, and may then repeat events. At the limit: evicts.
+/// Maximum number of filters whose cursors the forwarder holds; the least recently polled is
+/// evicted first, and may then repeat events. At the limit: evicts.
 pub const RPC_FORWARDER_CURSOR_COUNT_MAX: usize = 16_000;
-/// Maximum total size of the filter criteria that the cluster address holds, in bytes; the least
-/// recently polled filter is evicted first. At the limit: evicts.
+/// Maximum total size of the filter criteria that the forwarder holds, in bytes; the least recently
+/// polled filter is evicted first. At the limit: evicts.
 pub const RPC_FORWARDER_CRITERIA_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Maximum size of one filter that the cluster address can install again, in bytes; a larger one is
-/// held only by the members. At the limit: evicts.
+/// Maximum size of one filter that the forwarder can install again, in bytes; a larger one is held
+/// only by the members. At the limit: evicts.
 pub const RPC_FORWARDER_FILTER_BYTES_MAX: usize = 96 * 1024;
 /// Idle time after which a filter is removed, in milliseconds (geth: 5 min). At the limit: evicts.
 pub const RPC_FILTER_IDLE_TIMEOUT_MS: u64 = 300_000;

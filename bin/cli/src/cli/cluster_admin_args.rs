@@ -17,8 +17,8 @@ use std::{net::SocketAddr, path::PathBuf};
 /// `blockraft status`
 #[derive(Debug, Args)]
 pub(crate) struct ClusterStatusArgs {
-    /// RPC URL of any node. If nothing listens at the default URL, a devnet's proxy on port 8544 is
-    /// tried, except with `--ready`.
+    /// RPC URL of any node. If nothing listens at the default URL, a devnet's cluster address on
+    /// port 8544 is tried, except with `--ready`.
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
     #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: String,

@@ -122,9 +122,9 @@ pub(crate) struct DevnetArgs {
     /// use the chain.
     #[arg(long, env = "BLOCKRAFT_HOST", default_value = "127.0.0.1")]
     pub(crate) host: IpAddr,
-    /// Port of the cluster address: an RPC proxy that keeps working when any node fails. Defaults
-    /// to 8544 if that is free and `--port` is not given; otherwise a free port is chosen and
-    /// reused at later starts.
+    /// Port of the cluster address, which keeps working when any node fails. Defaults to 8544 if
+    /// that is free and `--port` is not given; otherwise a free port is chosen and reused at later
+    /// starts.
     #[arg(long, env = "BLOCKRAFT_CLUSTER_PORT")]
     pub(crate) cluster_port: Option<u16>,
     /// Send all requests at the cluster address to one member. By default, reads and signed
@@ -219,7 +219,7 @@ pub(crate) struct RpcForwarderArgs {
     /// Address to listen on; 0.0.0.0 lets other machines and containers use the chain.
     #[arg(long, env = "BLOCKRAFT_HOST", default_value = "127.0.0.1")]
     pub(crate) host: IpAddr,
-    /// Port on which the proxy serves HTTP, WebSocket and the live page (a web dashboard).
+    /// Port on which the forwarder serves HTTP, WebSocket and the live page (a web dashboard).
     #[arg(short = 'p', long, visible_alias = "port", env = "BLOCKRAFT_CLUSTER_PORT", default_value_t = CLUSTER_PORT_DEFAULT)]
     pub(crate) cluster_port: u16,
     /// Send all requests at the cluster address to one member. By default, reads and signed

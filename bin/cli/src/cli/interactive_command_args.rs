@@ -8,7 +8,7 @@ use std::path::PathBuf;
 #[derive(Debug, Args)]
 pub(crate) struct TopDashboardArgs {
     /// RPC URL of any node; if it stops responding, another member is used. If nothing listens at
-    /// the default URL, a devnet's proxy on port 8544 is tried.
+    /// the default URL, a devnet's cluster address on port 8544 is tried.
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
     #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: String,

@@ -99,7 +99,7 @@ pub(crate) struct ArtifactUploadArgs {
     #[arg(value_name = "DIR", required = true)]
     pub(crate) directories: Vec<PathBuf>,
     /// RPC URL of the chain, with its `--test-key` appended if it has one. If nothing listens at
-    /// the default URL, a devnet's proxy on port 8544 is tried.
+    /// the default URL, a devnet's cluster address on port 8544 is tried.
     #[arg(
         long,
         env = "BLOCKRAFT_RPC",

@@ -10,8 +10,8 @@ pub(crate) struct TxLookupArgs {
     /// Transaction hash, or an address to look up the latest transaction sent from it.
     #[arg(value_name = "HASH", value_parser = parse_lookup_target)]
     pub(crate) target: TxLookupTarget,
-    /// RPC URL of any node. If nothing listens at the default URL, a devnet's proxy on port 8544 is
-    /// tried.
+    /// RPC URL of any node. If nothing listens at the default URL, a devnet's cluster address on
+    /// port 8544 is tried.
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
     #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: String,
@@ -45,8 +45,8 @@ pub(crate) struct LoadGeneratorArgs {
     #[arg(long, env = "BLOCKRAFT_LOAD", default_value_t = 200, value_parser = tps_parser())]
     pub(crate) tps: u32,
     /// RPC URLs to send to in turn, comma separated, each with the chain's `--test-key` appended if
-    /// it has one. If nothing listens at the default URL, a devnet's proxy on port 8544 is tried,
-    /// except with `--private-key`.
+    /// it has one. If nothing listens at the default URL, a devnet's cluster address on port 8544
+    /// is tried, except with `--private-key`.
     #[arg(
         long,
         env = "BLOCKRAFT_RPC",

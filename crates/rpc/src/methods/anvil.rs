@@ -1,7 +1,7 @@
 //! anvil's dialect: the methods and responses in which anvil differs from geth.
 //!
 //! [`install`] replaces methods and rewrites their responses, and [`rpc_rules_for_chain()`] adjusts
-//! the other methods. The differences that remain are listed in `docs/use/anvil-differences.md`.
+//! the other methods. The differences that remain are listed in `docs/use/test-methods.md`.
 
 mod blobs;
 mod block_wall_time;
