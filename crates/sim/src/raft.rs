@@ -80,14 +80,15 @@ pub(crate) enum SimulatedRaftOutput {
 /// The number of machines in the largest simulated cluster.
 pub(crate) const MACHINE_COUNT_MAX: u64 = 5;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum SimulatedRaftRole {
+    #[default]
     Follower,
     Candidate,
     Leader,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct SimulatedRaft {
     id: NodeId,
     /// The number of logs that this machine has lost, from which its next Raft id is derived.
@@ -143,31 +144,7 @@ impl SimulatedRaft {
         };
         let entries: VecDeque<SimulatedRaftEntry> =
             initial_members.map(bootstrap_entry).into_iter().collect();
-        let mut raft = Self {
-            id,
-            lost_log_count: 0,
-            term: 0,
-            voted_for: None,
-            last_purged: (0, 0),
-            members_at_last_purged: Rc::default(),
-            synced_index: entries.len() as u64,
-            entries,
-            members: Default::default(),
-            role: SimulatedRaftRole::Follower,
-            leader: None,
-            commit_index: 0,
-            verified_index: 0,
-            votes: BTreeSet::new(),
-            next_index: BTreeMap::new(),
-            match_index: BTreeMap::new(),
-            last_contact_at: BTreeMap::new(),
-            nodes_without_log: BTreeSet::new(),
-            election_deadline: 0,
-            next_heartbeat_at: 0,
-            outputs: Vec::new(),
-            first_leader_payload: Bytes::new(),
-            truncated_entries: Vec::new(),
-        };
+        let mut raft = Self { id, synced_index: entries.len() as u64, entries, ..Self::default() };
         raft.reload_membership();
         raft
     }

@@ -28,7 +28,7 @@ pub(crate) enum PoolOrSettingsChange {
 }
 
 /// The blocks, the state and the settings of a simulated chain, as of one storage write.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct InMemoryLedger {
     genesis: Sealed<Header>,
     genesis_state: Arc<MemoryState>,
@@ -58,16 +58,8 @@ impl InMemoryLedger {
         Self {
             genesis: genesis.header.clone(),
             genesis_state: state.clone(),
-            applied: AppliedLogPosition::default(),
             state,
-            blocks: Vec::new(),
-            diffs: Vec::new(),
-            tx_heights: BTreeMap::new(),
-            settings: Arc::default(),
-            development: Arc::default(),
-            appended_block_count: 0,
-            head_history: Vec::new(),
-            non_block_changes: Vec::new(),
+            ..Self::default()
         }
     }
 

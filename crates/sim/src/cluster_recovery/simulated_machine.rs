@@ -107,14 +107,17 @@ impl RecoverySimulationMachine {
     }
 
     pub(super) fn start(&mut self, env: &mut RecoverySimulationEnvironment) {
-        if self.open_disk(self.chain.disk.clone(), env).is_err() {
+        let Ok(chain) = SimulatedChain::open(self.chain.config.clone(), self.chain.disk.clone())
+        else {
             env.add_trace_line(
                 self.id(),
                 "has a wrong root on disk, and is saved and emptied by its operator".to_owned(),
             );
             self.retire_database(env);
             return self.wipe_disk(env);
-        }
+        };
+        self.replace_chain(chain, env);
+
         env.add_trace_line(
             self.id(),
             format!("starts at {:?}", self.chain.ledger.applied_index_and_term()),
@@ -134,17 +137,6 @@ impl RecoverySimulationMachine {
             ..VolatileMachineState::default()
         };
         self.start_probe_round(None, env);
-    }
-
-    /// Opens the chain on a simulated disk. Fails if its state does not have its head's root.
-    fn open_disk(
-        &mut self,
-        disk: SimulatedDisk,
-        env: &mut RecoverySimulationEnvironment,
-    ) -> Result<(), FatalNodeError> {
-        let chain = SimulatedChain::open(self.chain.config.clone(), disk)?;
-        self.replace_chain(chain, env);
-        Ok(())
     }
 
     fn replace_chain(&mut self, chain: SimulatedChain, env: &mut RecoverySimulationEnvironment) {
