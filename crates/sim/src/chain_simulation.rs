@@ -245,7 +245,7 @@ impl ChainSimulation {
             ChainSimulationEvent::StartNode { node, incarnation } => {
                 let target = &self.nodes[node as usize];
                 if !target.is_running && target.incarnation == incarnation {
-                    self.observer.trace.add_line(self.now, node, || "starts".to_owned());
+                    self.observer.trace.add_line(self.now, node, "starts".to_owned());
                     self.run_on_node(node, SimulatedNode::start);
                 }
             }
@@ -483,7 +483,7 @@ impl ChainSimulation {
     }
 
     fn inject_fault(&mut self, fault: SimulatedFault) {
-        self.observer.trace.add_line(self.now, SIMULATOR_TRACE_ID, || format!("{fault:?}"));
+        self.observer.trace.add_line(self.now, SIMULATOR_TRACE_ID, format!("{fault:?}"));
         faults::apply_network_fault(&mut self.network, &fault, self.nodes.len() as u64);
         match fault {
             SimulatedFault::Crash { nodes, down_ms } => {
@@ -558,7 +558,7 @@ impl ChainSimulation {
     /// Ends the fault phase: repairs the network, starts all nodes, and submits one more
     /// transaction per sender.
     fn stop_faults(&mut self) {
-        self.observer.trace.add_line(self.now, SIMULATOR_TRACE_ID, || "faults stop".to_owned());
+        self.observer.trace.add_line(self.now, SIMULATOR_TRACE_ID, "faults stop".to_owned());
         self.network.clear_faults();
         let counts = self.nodes.iter().map(|node| node.chain.ledger.appended_block_count);
         self.block_count_at_faults_end = counts.max();
@@ -607,7 +607,7 @@ impl ChainSimulation {
             let raft = &node.raft;
             let applied = node.chain.applied_index();
             let pool = node.chain.pool().executable_and_queued_counts();
-            let line = || format!("ends as {raft}, applied {applied}, pool {pool:?}");
+            let line = format!("ends as {raft}, applied {applied}, pool {pool:?}");
             self.observer.trace.add_line(self.now, node.id, line);
         }
         let final_state = FinalClusterState {
@@ -619,7 +619,7 @@ impl ChainSimulation {
         };
         let height = final_state.chains[0].head().number;
         let now = self.now;
-        self.observer.trace.add_line(now, SIMULATOR_TRACE_ID, || format!("end at height {height}"));
+        self.observer.trace.add_line(now, SIMULATOR_TRACE_ID, format!("end at height {height}"));
         self.observer.observe(&SimulationObservation::RunEnded(&final_state));
     }
 

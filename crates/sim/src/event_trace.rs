@@ -1,7 +1,6 @@
 //! The trace of a run: a hash of all its lines, and optionally the lines themselves.
 
 use blockraft_primitives::node_number_from_raft_id;
-use std::fmt::Write;
 
 /// The node number that marks trace lines of the simulator itself. No machine has it.
 pub(crate) const SIMULATOR_TRACE_ID: u64 = 9;
@@ -20,10 +19,8 @@ impl SimulationTrace {
         Self { hash: 0xcbf2_9ce4_8422_2325, lines: Default::default(), retains_all_lines }
     }
 
-    pub(crate) fn add_line(&mut self, now: u64, node: u64, text: impl FnOnce() -> String) {
-        let mut line = format!("{now:>6} n{} ", node_number_from_raft_id(node));
-        // Writing to a string cannot fail.
-        let _ = line.write_str(&text());
+    pub(crate) fn add_line(&mut self, now: u64, node: u64, text: String) {
+        let line = format!("{now:>6} n{} {text}", node_number_from_raft_id(node));
         for byte in line.bytes() {
             self.hash = (self.hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         }

@@ -111,7 +111,7 @@ impl InvariantObserver {
         let ObservedLogEntry { node, bytes, pool_before: mut known, result, events } = entry;
         let index = chain.applied_index();
         let command_index = chain.development_state().last_change_log_index;
-        self.trace.add_line(now, node, || format!("{index}: {result:?}"));
+        self.trace.add_line(now, node, format!("{index}: {result:?}"));
         if index > self.highest_applied_index {
             self.highest_applied_index = index;
             self.count_instant_blocks(result, events);
@@ -127,11 +127,10 @@ impl InvariantObserver {
                     unwound.for_each(|tx| self.observe_tx_removal(tx, PoolRemovalReason::Removed));
                 }
                 ChainEvent::BlockAdded(block) | ChainEvent::InstantBlockAdded(block) => {
-                    self.trace.add_line(now, node, || {
-                        let number = block.number();
-                        let count = block.transactions.len();
-                        format!("{index}: block {number} {} with {count}", block.hash())
-                    });
+                    let number = block.number();
+                    let count = block.transactions.len();
+                    let line = format!("{index}: block {number} {} with {count}", block.hash());
+                    self.trace.add_line(now, node, line);
                     self.applied_block_indexes.insert((block.hash(), index));
                     self.observe(&SimulationObservation::BlockApplied {
                         block,

@@ -32,7 +32,7 @@ use distributed_execution::{DistributedExecutionState, WORK_UNIT_PARENT_TIMEOUT_
 use leader_confirmation::PendingLeaderConfirmations;
 use mutated_producer::ProducerWithPlantedBug;
 use state_transfer::{SimulatedStateTransfer, SimulatedStateTransferMessage};
-use std::{collections::BTreeMap, rc::Rc};
+use std::{collections::BTreeMap, ops::RangeInclusive, rc::Rc};
 use tx_gateway::{ClientTxResponse, SimulatedGateway};
 
 /// Number of entries that may accumulate in the log before it is compacted.
@@ -147,13 +147,29 @@ pub(crate) struct NodeEventContext<'a> {
 }
 
 impl NodeEventContext<'_> {
-    pub(crate) fn schedule(
-        &mut self,
-        delay: std::ops::RangeInclusive<u64>,
-        event: SimulatedNodeEvent,
-    ) {
+    pub(crate) fn schedule(&mut self, delay: RangeInclusive<u64>, event: SimulatedNodeEvent) {
         let delay = self.rng.next_in_range(delay);
         self.effects.push(SimulatedNodeEffect::ScheduleEvent { delay, event });
+    }
+
+    fn schedule_after(&mut self, delay: u64, event: SimulatedNodeEvent) {
+        self.schedule(delay..=delay, event);
+    }
+
+    fn notify_producer(
+        &mut self,
+        delay: RangeInclusive<u64>,
+        input: BlockProducerInput<TxBatchOrigin>,
+    ) {
+        self.schedule(delay, SimulatedNodeEvent::ProducerInput(input));
+    }
+
+    fn send(&mut self, to: NodeId, packet: SimulatedPeerPacket) {
+        self.effects.push(SimulatedNodeEffect::SendPacket { to, packet });
+    }
+
+    fn trace(&mut self, node: NodeId, text: String) {
+        self.observer.trace.add_line(self.now, node, text);
     }
 }
 
@@ -259,7 +275,7 @@ impl SimulatedNode {
         self.producer = ProducerWithPlantedBug::new(&self.chain, now, self.id);
         self.step_producer(BlockProducerInput::EntriesApplied, ctx);
         ctx.observer.observe_position(self.id, &self.chain);
-        ctx.schedule(0..=50, SimulatedNodeEvent::ProducerInput(BlockProducerInput::ServingClients));
+        ctx.notify_producer(0..=50, BlockProducerInput::ServingClients);
         ctx.schedule(0..=500, SimulatedNodeEvent::ProducerTick);
         ctx.schedule(0..=10, SimulatedNodeEvent::RaftTick);
         ctx.schedule(50..=400, SimulatedNodeEvent::PersistWrites);
@@ -304,7 +320,7 @@ impl SimulatedNode {
             SimulatedNodeEvent::ProducerTick => {
                 self.step_producer(BlockProducerInput::Tick, ctx);
                 self.propose_allowlist_change(ctx);
-                ctx.schedule(500..=500, SimulatedNodeEvent::ProducerTick);
+                ctx.schedule_after(500, SimulatedNodeEvent::ProducerTick);
             }
             SimulatedNodeEvent::BuildBlock { .. } if ctx.has_settled => {}
             SimulatedNodeEvent::BuildBlock { build, order } => self.build_block(build, &order, ctx),
@@ -372,7 +388,7 @@ impl SimulatedNode {
             }
             SimulatedPeerPacket::TermRequest { id } => {
                 let packet = SimulatedPeerPacket::TermResponse { id, term: self.raft.term() };
-                ctx.effects.push(SimulatedNodeEffect::SendPacket { to: from, packet });
+                ctx.send(from, packet);
             }
             SimulatedPeerPacket::TermResponse { id, term } => {
                 self.on_term_response(from, id, term, ctx)
@@ -396,9 +412,7 @@ impl SimulatedNode {
     ) -> Result<(), FatalNodeError> {
         let position = disk.ledger.applied_index_and_term();
         if position.0 > self.chain.applied_index() {
-            ctx.observer
-                .trace
-                .add_line(ctx.now, self.id, || format!("transfer installed at {position:?}"));
+            ctx.trace(self.id, format!("transfer installed at {position:?}"));
             self.chain = SimulatedChain::open(self.chain.config.clone(), disk.clone())?;
             ctx.observer.observe_position(self.id, &self.chain);
             ctx.schedule(0..=2, SimulatedNodeEvent::EntriesApplied);
@@ -415,7 +429,7 @@ impl SimulatedNode {
             match output {
                 SimulatedRaftOutput::Send { to, message } => {
                     let packet = SimulatedPeerPacket::Raft { term: self.raft.term(), message };
-                    ctx.effects.push(SimulatedNodeEffect::SendPacket { to, packet });
+                    ctx.send(to, packet);
                 }
                 SimulatedRaftOutput::SyncLog => {
                     if !std::mem::replace(&mut self.is_sync_scheduled, true) {
@@ -425,9 +439,7 @@ impl SimulatedNode {
                 SimulatedRaftOutput::RoleChanged => {
                     if self.raft.is_leader() {
                         let term = self.raft.term();
-                        ctx.observer
-                            .trace
-                            .add_line(ctx.now, self.id, || format!("leads in term {term}"));
+                        ctx.trace(self.id, format!("leads in term {term}"));
                         ctx.observer.observe(&SimulationObservation::LeaderElected {
                             node: self.id,
                             term,
@@ -480,7 +492,7 @@ impl SimulatedNode {
         ctx: &mut NodeEventContext<'_>,
     ) -> Result<Option<AppliedEntryResult>, FatalNodeError> {
         if bytes.is_empty() {
-            ctx.observer.trace.add_line(ctx.now, self.id, || format!("{}: blank", position.index));
+            ctx.trace(self.id, format!("{}: blank", position.index));
             return self.chain.apply_blank_entry(position).map(|()| None);
         }
         let pool_before = self.chain.pool().transactions().cloned().collect();
@@ -525,13 +537,8 @@ impl SimulatedNode {
         let Some(id) = id else { return };
         let Some(index) = index else {
             let failure = ProposalFailure::NotProposed { leader: self.raft.leader() };
-            return ctx.schedule(
-                0..=2,
-                SimulatedNodeEvent::ProducerInput(BlockProducerInput::ProposalOutcome(
-                    id,
-                    Err(failure),
-                )),
-            );
+            return ctx
+                .notify_producer(0..=2, BlockProducerInput::ProposalOutcome(id, Err(failure)));
         };
         self.proposals.insert(index, (self.raft.term(), id));
         // Some callers give up if the response is slow.
@@ -575,7 +582,7 @@ impl SimulatedNode {
 
     fn fail_barrier(&self, term: u64, ctx: &mut NodeEventContext<'_>) {
         let input = BlockProducerInput::BarrierFailed { term, leader: self.raft.leader() };
-        ctx.schedule(2..=5, SimulatedNodeEvent::ProducerInput(input));
+        ctx.notify_producer(2..=5, input);
     }
 
     fn check_barrier(&mut self, ctx: &mut NodeEventContext<'_>) {
@@ -597,8 +604,5 @@ fn report_proposal_outcome(
     ctx: &mut NodeEventContext<'_>,
 ) {
     let outcome = result.ok_or(ProposalFailure::OutcomeUnknown);
-    ctx.schedule(
-        0..=3,
-        SimulatedNodeEvent::ProducerInput(BlockProducerInput::ProposalOutcome(id, outcome)),
-    );
+    ctx.notify_producer(0..=3, BlockProducerInput::ProposalOutcome(id, outcome));
 }

@@ -76,7 +76,7 @@ impl RecoverySimulationEnvironment {
     }
 
     pub(super) fn add_trace_line(&mut self, node: NodeId, text: String) {
-        self.trace.add_line(self.now, node, || text);
+        self.trace.add_line(self.now, node, text);
     }
 
     /// Returns whether a machine's history of heads includes the block with a wrong state root.

@@ -1,9 +1,7 @@
 //! Runs a member's block producer: gives it the simulated time, and performs its actions on the
 //! simulated Raft and network.
 
-use super::{
-    NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent, SimulatedPeerPacket,
-};
+use super::{NodeEventContext, SimulatedNode, SimulatedNodeEvent, SimulatedPeerPacket};
 use crate::{
     SIMULATION_START_UNIX_MS, invariants::SimulationObservation, simulated_chain::BlockCorruption,
 };
@@ -102,10 +100,10 @@ impl SimulatedNode {
             BlockProducerAction::SetTimer(at) => {
                 self.producer_timer_at = Some(at);
                 let delay = (self.started_at + at.0).saturating_sub(ctx.now);
-                ctx.schedule(delay..=delay, SimulatedNodeEvent::ProducerTimer(at));
+                ctx.schedule_after(delay, SimulatedNodeEvent::ProducerTimer(at));
             }
             BlockProducerAction::StepDown { term } => {
-                ctx.observer.trace.add_line(ctx.now, self.id, || format!("steps down from {term}"));
+                ctx.trace(self.id, format!("steps down from {term}"));
                 self.raft.transfer_leadership(&self.leadership_successors());
             }
         }
@@ -124,7 +122,7 @@ impl SimulatedNode {
                     verdicts.map_or_else(PeerResponse::Refused, PeerResponse::AdmissionVerdicts);
                 let packet =
                     SimulatedPeerPacket::SubmitResponse { attempt, response: response.encode() };
-                ctx.effects.push(SimulatedNodeEffect::SendPacket { to: node, packet });
+                ctx.send(node, packet);
             }
         }
     }
@@ -154,7 +152,7 @@ impl SimulatedNode {
                 ctx.observer.instant_block_counts.failed += 1
             }
             Err(error) => {
-                ctx.observer.trace.add_line(ctx.now, self.id, || format!("build failed: {error}"));
+                ctx.trace(self.id, format!("build failed: {error}"));
                 let command_index = self.chain.development_state().last_change_log_index;
                 let height = self.chain.head().number;
                 ctx.observer.observe(&SimulationObservation::BuildFailed {
@@ -174,10 +172,7 @@ impl SimulatedNode {
         // The pool changes while a slow block is executed.
         let delay_ms_max =
             if ctx.is_injecting_faults && ctx.rng.chance_permille(50) { 600 } else { 10 };
-        ctx.schedule(
-            0..=delay_ms_max,
-            SimulatedNodeEvent::ProducerInput(BlockProducerInput::BuildFinished(build, proposal)),
-        );
+        ctx.notify_producer(0..=delay_ms_max, BlockProducerInput::BuildFinished(build, proposal));
     }
 
     /// Occasionally returns a corruption of the next block that every member can detect.

@@ -1,9 +1,7 @@
 //! The wall clocks of simulated machines, and the transport of their probes. [`PeerClockSamples`]
 //! evaluates the responses, as in a real node.
 
-use super::{
-    NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent, SimulatedPeerPacket,
-};
+use super::{NodeEventContext, SimulatedNode, SimulatedNodeEvent, SimulatedPeerPacket};
 use crate::SIMULATION_START_UNIX_MS;
 use blockraft_membership::{ClockSkewVerdict, LocalClockCheck, PeerClockSample, PeerClockSamples};
 use blockraft_primitives::{NodeId, limits::PEER_PROBE_TIMEOUT_MS};
@@ -89,10 +87,7 @@ impl SimulatedNode {
     /// Starts a periodic round of clock probes, and schedules the next one.
     pub(crate) fn run_periodic_clock_probes(&mut self, ctx: &mut NodeEventContext<'_>) {
         self.start_clock_probe_round(None, ctx);
-        ctx.schedule(
-            CLOCK_PROBE_INTERVAL_MS..=CLOCK_PROBE_INTERVAL_MS,
-            SimulatedNodeEvent::ProbeClocks,
-        );
+        ctx.schedule_after(CLOCK_PROBE_INTERVAL_MS, SimulatedNodeEvent::ProbeClocks);
     }
 
     /// Requests the time of every other voter. A new leader passes its `term`, and builds no block
@@ -107,19 +102,13 @@ impl SimulatedNode {
         self.clock.round_count += 1;
         let round = self.clock.round_count;
         for to in &pending_voters {
-            ctx.effects.push(SimulatedNodeEffect::SendPacket {
-                to: *to,
-                packet: SimulatedPeerPacket::ClockRequest { round },
-            });
+            ctx.send(*to, SimulatedPeerPacket::ClockRequest { round });
         }
         let sent_at = Duration::from_millis(ctx.now);
         self.clock
             .rounds
             .insert(round, ClockProbeRound { sent_at, pending_voters, new_leader_term });
-        ctx.schedule(
-            PEER_PROBE_TIMEOUT_MS..=PEER_PROBE_TIMEOUT_MS,
-            SimulatedNodeEvent::ClockProbeTimeout { round },
-        );
+        ctx.schedule_after(PEER_PROBE_TIMEOUT_MS, SimulatedNodeEvent::ClockProbeTimeout { round });
         self.finish_clock_round_if_decided(round, ctx);
     }
 
@@ -131,10 +120,7 @@ impl SimulatedNode {
     ) {
         let unix_ms = self.clock.unix_ms(ctx.now);
         let is_fit = self.clock.error_ms.is_none();
-        ctx.effects.push(SimulatedNodeEffect::SendPacket {
-            to,
-            packet: SimulatedPeerPacket::ClockResponse { round, unix_ms, is_fit },
-        });
+        ctx.send(to, SimulatedPeerPacket::ClockResponse { round, unix_ms, is_fit });
     }
 
     pub(crate) fn on_clock_response(
@@ -201,24 +187,18 @@ impl SimulatedNode {
         self.clock.error_ms = verdict.excess_skew_ms(self.clock.error_ms);
         let is_fit = self.clock.error_ms.is_none();
         if !is_fit || !was_fit {
-            ctx.schedule(
-                0..=2,
-                SimulatedNodeEvent::ProducerInput(BlockProducerInput::FitnessChecked { is_fit }),
-            );
+            ctx.notify_producer(0..=2, BlockProducerInput::FitnessChecked { is_fit });
         }
         match new_leader_term {
             Some(new_leader_term) if verdict == ClockSkewVerdict::Unknown => {
-                ctx.schedule(
-                    CLOCK_PROBE_RETRY_DELAY_MS..=CLOCK_PROBE_RETRY_DELAY_MS,
+                ctx.schedule_after(
+                    CLOCK_PROBE_RETRY_DELAY_MS,
                     SimulatedNodeEvent::RetryBarrier { term: new_leader_term },
                 );
             }
-            Some(new_leader_term) => ctx.schedule(
+            Some(new_leader_term) => ctx.notify_producer(
                 2..=5,
-                SimulatedNodeEvent::ProducerInput(BlockProducerInput::CaughtUp {
-                    term: new_leader_term,
-                    is_fit,
-                }),
+                BlockProducerInput::CaughtUp { term: new_leader_term, is_fit },
             ),
             None => {}
         }

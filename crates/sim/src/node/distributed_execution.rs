@@ -4,9 +4,7 @@
 //! Some blocks get a second round. When the last job closes, the block is built from the outcomes
 //! that were stored, and must equal the block of the serial executor.
 
-use super::{
-    NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent, SimulatedPeerPacket,
-};
+use super::{NodeEventContext, SimulatedNode, SimulatedNodeEvent, SimulatedPeerPacket};
 use crate::{
     ChainSimulationMutant,
     simulated_chain::{FatalNodeError, SimulatedChain},
@@ -232,10 +230,7 @@ impl SimulatedNode {
                         }),
                     );
                 }
-                ctx.effects.push(SimulatedNodeEffect::SendPacket {
-                    to,
-                    packet: SimulatedPeerPacket::WorkUnitRequest(Box::new(unit)),
-                });
+                ctx.send(to, SimulatedPeerPacket::WorkUnitRequest(Box::new(unit)));
             }
             (ExecutionJobCommand::RunLocalShare { job, share, indices }, Some(open_job))
                 if open_job.id == job =>
@@ -270,8 +265,8 @@ impl SimulatedNode {
             (ExecutionJobCommand::SetTimer { at }, _) => {
                 self.distributed_execution.timer_at = Some(at);
                 let delay = at.0.div_ceil(1000).saturating_sub(ctx.now);
-                ctx.schedule(
-                    delay..=delay,
+                ctx.schedule_after(
+                    delay,
                     SimulatedNodeEvent::JobTrackerInput(ExecutionJobEvent::Timer),
                 );
             }
@@ -333,12 +328,9 @@ impl SimulatedNode {
         if let Err(problem) = self.verify_job_outcomes(&mut job) {
             ctx.observer.record_violation("distributed_equals_serial", problem.to_string());
         }
-        ctx.schedule(
+        ctx.notify_producer(
             0..=3,
-            SimulatedNodeEvent::ProducerInput(BlockProducerInput::BuildFinished(
-                job.build_id,
-                Some(job.serial_proposal),
-            )),
+            BlockProducerInput::BuildFinished(job.build_id, Some(job.serial_proposal)),
         );
     }
 
@@ -434,10 +426,7 @@ impl SimulatedNode {
                 refusal,
             }),
         };
-        ctx.effects.push(SimulatedNodeEffect::SendPacket {
-            to: unit_id.fence.leader,
-            packet: SimulatedPeerPacket::WorkUnitResponse(Box::new(event)),
-        });
+        ctx.send(unit_id.fence.leader, SimulatedPeerPacket::WorkUnitResponse(Box::new(event)));
     }
 }
 

@@ -2,7 +2,7 @@
 //! term, as Raft's read barrier does in the node.
 
 use super::{
-    NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedNodeEvent, SimulatedPeerPacket,
+    NodeEventContext, SimulatedNode, SimulatedNodeEvent, SimulatedPeerPacket,
     block_production::TxBatchOrigin,
 };
 use crate::{invariants::SimulationObservation, planted_bugs::ChainSimulationMutant};
@@ -58,13 +58,11 @@ impl SimulatedNode {
         let id = self.confirmations.next_id;
         self.confirmations.next_id += 1;
         self.confirmations.waiting.insert(id, held);
-        let members = self.raft.members().all_ids().into_iter();
-        ctx.effects.extend(members.map(|to| SimulatedNodeEffect::SendPacket {
-            to,
-            packet: SimulatedPeerPacket::TermRequest { id },
-        }));
-        ctx.schedule(
-            LEADER_CONFIRMATION_TIMEOUT_MS..=LEADER_CONFIRMATION_TIMEOUT_MS,
+        for to in self.raft.members().all_ids() {
+            ctx.send(to, SimulatedPeerPacket::TermRequest { id });
+        }
+        ctx.schedule_after(
+            LEADER_CONFIRMATION_TIMEOUT_MS,
             SimulatedNodeEvent::ConfirmationTimeout { id },
         );
         self.on_term_response(self.id, id, term, ctx);

@@ -1,7 +1,7 @@
 //! State transfer: a member that is behind the compacted log pulls the state from any other member.
 //! All members retain their logs while that is in progress.
 
-use super::{NodeEventContext, SimulatedNode, SimulatedNodeEffect, SimulatedPeerPacket};
+use super::{NodeEventContext, SimulatedNode, SimulatedPeerPacket};
 use crate::{
     invariants::SimulationObservation, raft::MACHINE_COUNT_MAX,
     raft_membership::SimulatedRaftMembership, simulated_chain::FatalNodeError,
@@ -83,12 +83,10 @@ impl SimulatedNode {
         if self.state_transfer.download.is_none() && self.state_transfer.next_pull_at <= now {
             self.state_transfer.next_pull_at = now + STATE_PULL_TIMEOUT_MS;
             let to = ctx.rng.next_below(MACHINE_COUNT_MAX);
-            ctx.effects.push(SimulatedNodeEffect::SendPacket {
+            ctx.send(
                 to,
-                packet: SimulatedPeerPacket::StateTransfer(
-                    SimulatedStateTransferMessage::PullState,
-                ),
-            });
+                SimulatedPeerPacket::StateTransfer(SimulatedStateTransferMessage::PullState),
+            );
         }
         self.renew_log_hold(ctx);
         Ok(())
@@ -109,7 +107,7 @@ impl SimulatedNode {
                         disk,
                         members,
                     });
-                ctx.effects.push(SimulatedNodeEffect::SendPacket { to: from, packet });
+                ctx.send(from, packet);
             }
             SimulatedStateTransferMessage::State { disk, members }
                 if self.state_transfer.download.is_none() =>
@@ -157,9 +155,8 @@ impl SimulatedNode {
         let packet = SimulatedPeerPacket::StateTransfer(SimulatedStateTransferMessage::HoldLog(
             download.disk.ledger.applied_index_and_term().0,
         ));
-        ctx.effects.extend(
-            (0..MACHINE_COUNT_MAX)
-                .map(|to| SimulatedNodeEffect::SendPacket { to, packet: packet.clone() }),
-        );
+        for to in 0..MACHINE_COUNT_MAX {
+            ctx.send(to, packet.clone());
+        }
     }
 }

@@ -113,12 +113,9 @@ impl SimulatedNode {
             Some(to) => {
                 let request =
                     PeerRequest::SubmitTransactions(TxAdmissionBatch { transactions }).encode();
-                ctx.effects.push(SimulatedNodeEffect::SendPacket {
-                    to,
-                    packet: SimulatedPeerPacket::SubmitRequest { attempt, request },
-                });
-                ctx.schedule(
-                    FORWARD_ATTEMPT_TIMEOUT_MS..=FORWARD_ATTEMPT_TIMEOUT_MS,
+                ctx.send(to, SimulatedPeerPacket::SubmitRequest { attempt, request });
+                ctx.schedule_after(
+                    FORWARD_ATTEMPT_TIMEOUT_MS,
                     SimulatedNodeEvent::ForwardTimeout { attempt },
                 );
             }
