@@ -24,10 +24,7 @@ pub(crate) fn run(args: &ChainTakeOverArgs, format: OutputFormat) -> anyhow::Res
                 .block_on(operator_api::request_chain_take_over(&args.datadir, args.at))?
         }
     };
-    match format {
-        OutputFormat::Json => terminal_output::print_json(&report),
-        OutputFormat::Text => terminal_output::print_result(&format_take_over_report(&report)),
-    }
+    format.print(&report, &format_take_over_report(&report));
     Ok(ExitCode::SUCCESS)
 }
 

@@ -3,11 +3,7 @@
 
 use crate::{
     cli::CheckUpgradeArgs,
-    system::{
-        rpc_client::RpcEndpoint,
-        runtimes::create_runtime,
-        terminal_output::{self, OutputFormat},
-    },
+    system::{rpc_client::RpcEndpoint, runtimes::create_runtime, terminal_output::OutputFormat},
 };
 use blockraft_primitives::NodeId;
 use futures::future::join_all;
@@ -32,14 +28,8 @@ pub(crate) fn run(args: &CheckUpgradeArgs, format: OutputFormat) -> anyhow::Resu
     }
     let reason =
         check_upgrade_safety(&create_runtime()?.block_on(join_all(probes)).into_iter().collect())?;
-    match format {
-        OutputFormat::Text => {
-            terminal_output::print_result(&format!("the upgrade may proceed: {reason}"))
-        }
-        OutputFormat::Json => {
-            terminal_output::print_json(&serde_json::json!({ "safe": true, "reason": reason }));
-        }
-    }
+    let text = format!("the upgrade may proceed: {reason}");
+    format.print(&serde_json::json!({ "safe": true, "reason": reason }), &text);
     Ok(ExitCode::SUCCESS)
 }
 

@@ -39,10 +39,7 @@ pub(crate) fn run(command: SettingsCommand, format: OutputFormat) -> anyhow::Res
             deployers: change.deployers.and(deployers),
         });
     }
-    match format {
-        OutputFormat::Json => terminal_output::print_json(&settings),
-        OutputFormat::Text => terminal_output::print_result(format_settings(&settings).trim_end()),
-    }
+    format.print(&settings, format_settings(&settings).trim_end());
     Ok(ExitCode::SUCCESS)
 }
 

@@ -82,13 +82,11 @@ fn run_compact(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
     let compaction =
         blockraft_storage::compact_datadir(&args.datadir, terminal_output::print_progress)
             .map_err(explain_locked_datadir)?;
-    match format {
-        OutputFormat::Json => terminal_output::print_json(&serde_json::to_value(compaction)?),
-        OutputFormat::Text => terminal_output::print_result(&format!(
-            "compacted the chain and state from {} bytes to {} bytes",
-            compaction.bytes_before, compaction.bytes_after
-        )),
-    }
+    let text = format!(
+        "compacted the chain and state from {} bytes to {} bytes",
+        compaction.bytes_before, compaction.bytes_after
+    );
+    format.print(&serde_json::to_value(compaction)?, &text);
     Ok(true)
 }
 

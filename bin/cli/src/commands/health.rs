@@ -7,7 +7,7 @@ use crate::{
         ports::locally_reachable_address,
         rpc_client::{ReadinessResponse, RpcEndpoint},
         runtimes::create_runtime,
-        terminal_output::{self, OutputFormat},
+        terminal_output::OutputFormat,
     },
 };
 use anyhow::Context;
@@ -32,10 +32,7 @@ pub(crate) fn run(args: HealthCheckArgs, format: OutputFormat) -> anyhow::Result
     };
     let probes = urls.iter().map(|url| require_ready(url).boxed());
     let (readiness, _) = create_runtime()?.block_on(select_ok(probes))?;
-    match format {
-        OutputFormat::Text => terminal_output::print_result("ready"),
-        OutputFormat::Json => terminal_output::print_json(&readiness),
-    }
+    format.print(&readiness, "ready");
     Ok(ExitCode::SUCCESS)
 }
 

@@ -65,14 +65,8 @@ pub(crate) fn run(args: &LoadGeneratorArgs, format: OutputFormat) -> anyhow::Res
         }
         anyhow::Ok(load.acknowledged_count)
     })?;
-    match format {
-        OutputFormat::Text => {
-            terminal_output::print_result(&format!("{sent} transactions were acknowledged"))
-        }
-        OutputFormat::Json => {
-            terminal_output::print_json(&serde_json::json!({ "acknowledged": sent }))
-        }
-    }
+    let text = format!("{sent} transactions were acknowledged");
+    format.print(&serde_json::json!({ "acknowledged": sent }), &text);
     Ok(ExitCode::SUCCESS)
 }
 

@@ -58,10 +58,7 @@ pub(super) fn run(args: RetiredGenerationsArgs, format: OutputFormat) -> anyhow:
             (json!({ "removed": name }), format!("removed {name}"))
         }
     };
-    match format {
-        OutputFormat::Json => terminal_output::print_json(&result),
-        OutputFormat::Text => terminal_output::print_result(&text),
-    }
+    format.print(&result, &text);
     Ok(())
 }
 

@@ -76,16 +76,9 @@ async fn print_node_status(
         (Err(error), None) => return Err(error),
         // `--http.api` may leave the method out.
         (Err(_), Some(readiness)) => {
-            match format {
-                OutputFormat::Json => terminal_output::print_json(readiness),
-                OutputFormat::Text if readiness.ready => terminal_output::print_result("ready"),
-                OutputFormat::Text => {
-                    terminal_output::print_result(&format!(
-                        "not ready: {}",
-                        escape_for_terminal(&readiness.reasons.join("; "))
-                    ));
-                }
-            }
+            let reasons = escape_for_terminal(&readiness.reasons.join("; "));
+            let unready = format!("not ready: {reasons}");
+            format.print(readiness, if readiness.ready { "ready" } else { &unready });
             return Ok(readiness.ready);
         }
     };
@@ -94,24 +87,14 @@ async fn print_node_status(
         add_member_liveness(&node, &mut status.cluster).await;
     }
     if let Some(outage) = outage {
-        match format {
-            OutputFormat::Json => {
-                let mut report = json!(status);
-                report["forwarder"] = json!(outage);
-                terminal_output::print_json(&report);
-            }
-            OutputFormat::Text => {
-                let table = format_status_table(&status);
-                terminal_output::print_result(&format!("{}\n\n{table}", outage.format()));
-            }
-        }
+        let mut report = json!(status);
+        report["forwarder"] = json!(outage);
+        let table = format_status_table(&status);
+        format.print(&report, &format!("{}\n\n{table}", outage.format()));
         return Ok(false);
     }
 
-    match format {
-        OutputFormat::Json => terminal_output::print_json(&status),
-        OutputFormat::Text => terminal_output::print_result(&format_status_table(&status)),
-    }
+    format.print(&status, &format_status_table(&status));
     Ok(match readiness {
         Some(readiness) => readiness.ready,
         None if args.ready => status.cluster.unready_reasons().is_empty(),
@@ -127,10 +110,7 @@ async fn print_node_status(
 
 /// Prints a forwarder's outage if no member reports its own status.
 fn print_outage(outage: &ForwarderOutage, format: OutputFormat) {
-    match format {
-        OutputFormat::Json => terminal_output::print_json(&json!({ "forwarder": outage })),
-        OutputFormat::Text => terminal_output::print_result(&outage.format()),
-    }
+    format.print(&json!({ "forwarder": outage }), &outage.format());
 }
 
 /// Probes the node until it is ready or the time is up, and returns the last outcome.
@@ -192,6 +172,11 @@ fn format_status_table(status: &NodeStatus) -> String {
     out
 }
 
+/// Escapes a node's description of a problem, and styles it as an error.
+fn format_problem(text: &str) -> String {
+    style_for_terminal(&escape_for_terminal(text), error_style)
+}
+
 fn write_status_table(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
     let cluster = &status.cluster;
     let leader = match cluster.leader {
@@ -207,25 +192,17 @@ fn write_status_table(out: &mut String, status: &NodeStatus) -> std::fmt::Result
     )?;
     writeln!(out, "Leader     {leader}, term {}", cluster.term)?;
     for reason in cluster.unready_reasons() {
-        writeln!(
-            out,
-            "Not ready  {}",
-            style_for_terminal(&escape_for_terminal(&reason), error_style)
-        )?;
+        writeln!(out, "Not ready  {}", format_problem(&reason))?;
     }
     if let Some(stop) = &cluster.write_stop {
-        let reason = style_for_terminal(&escape_for_terminal(&stop.reason), error_style);
+        let reason = format_problem(&stop.reason);
         writeln!(out, "Writes     stopped: {reason}")?;
     }
     if let Some(pause) = &cluster.mining_pause {
         writeln!(out, "Mining     paused: {}", escape_for_terminal(&pause.reason))?;
     }
     if let Some(warning) = &cluster.warning {
-        writeln!(
-            out,
-            "Warning    {}",
-            style_for_terminal(&escape_for_terminal(warning), error_style)
-        )?;
+        writeln!(out, "Warning    {}", format_problem(warning))?;
     }
     writeln!(out, "Block      {}  {}", status.block_number, status.block_hash)?;
     writeln!(
@@ -236,25 +213,14 @@ fn write_status_table(out: &mut String, status: &NodeStatus) -> std::fmt::Result
     if let Some(follow) = &cluster.follow {
         writeln!(out, "Upstream   {}", escape_for_terminal(&follow.to_string()))?;
         for problem in follow.fault.iter().chain(&follow.error) {
-            writeln!(
-                out,
-                "           {}",
-                style_for_terminal(&escape_for_terminal(problem), error_style)
-            )?;
+            writeln!(out, "           {}", format_problem(problem))?;
         }
     }
     if let Some(failure) = &status.upstream_failure {
-        writeln!(
-            out,
-            "Upstream   {}",
-            style_for_terminal(&escape_for_terminal(failure), error_style)
-        )?;
+        writeln!(out, "Upstream   {}", format_problem(failure))?;
     }
     if !status.retired_generations.is_empty() {
-        let names = style_for_terminal(
-            &escape_for_terminal(&status.retired_generations.join(", ")),
-            error_style,
-        );
+        let names = format_problem(&status.retired_generations.join(", "));
         writeln!(out, "Retired    {names} (see `blockraft db retired`)")?;
     }
     writeln!(out, "Pool       {} pending, {} queued\n", status.pool_pending, status.pool_queued)?;

@@ -7,7 +7,7 @@ use crate::{
     system::{
         rpc_client::{RpcEndpoint, explain_request_error, redact_url},
         runtimes::create_runtime,
-        terminal_output::{self, OutputFormat},
+        terminal_output::OutputFormat,
     },
 };
 use alloy_primitives::{Address, B256, U64};
@@ -58,10 +58,7 @@ struct TxLifecycleReport {
 
 pub(crate) fn run(args: &TxLookupArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let path = create_runtime()?.block_on(fetch_tx_lifecycle(args))?;
-    match format {
-        OutputFormat::Text => terminal_output::print_result(&path.format_text()),
-        OutputFormat::Json => terminal_output::print_json(&path),
-    }
+    format.print(&path, &path.format_text());
     Ok(ExitCode::SUCCESS)
 }
 

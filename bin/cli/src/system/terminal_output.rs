@@ -25,6 +25,16 @@ pub(crate) enum OutputFormat {
     Json,
 }
 
+impl OutputFormat {
+    /// Prints a command's result in this format.
+    pub(crate) fn print(self, json: &impl Serialize, text: &str) {
+        match self {
+            Self::Json => print_json(json),
+            Self::Text => print_result(text),
+        }
+    }
+}
+
 /// Prints a command's result to standard output. A closed pipe (`| head`) is ignored; any other
 /// write error, such as a full disk, exits the process, so servers use [`print_banner`].
 pub(crate) fn print_result(text: &str) {
