@@ -7,7 +7,7 @@ use crate::{
     system::{
         rpc_client::{RESPONSE_TIMEOUT, RpcEndpoint, explain_request_error, redact_url},
         runtimes::create_runtime,
-        terminal_output::{self, OutputFormat},
+        terminal_output::OutputFormat,
     },
 };
 use alloy_primitives::U64;
@@ -18,7 +18,7 @@ use jsonrpsee::{
     rpc_params,
     types::error::METHOD_NOT_FOUND_CODE,
 };
-use serde_json::{Value, json};
+use serde_json::json;
 use std::{collections::BTreeSet, process::ExitCode, sync::Arc, time::Duration};
 
 /// The size at which a request is sent. Nodes limit the number of JSON values in a request, which
@@ -31,8 +31,7 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 struct UploadOutcome {
     /// Whether the chain lacked any of the artifacts.
     has_new: bool,
-    /// The chain's id; `None` if the node's release has no address book.
-    address_book_chain_id: Option<u64>,
+    chain_id: u64,
 }
 
 pub(crate) fn run(args: ArtifactUploadArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
@@ -47,18 +46,13 @@ pub(crate) fn run(args: ArtifactUploadArgs, format: OutputFormat) -> anyhow::Res
          Hardhat's `artifacts` directory"
     );
 
-    let UploadOutcome { has_new, address_book_chain_id } =
+    let UploadOutcome { has_new, chain_id } =
         create_runtime()?.block_on(upload(node, &args.rpc, into_requests(&artifacts)?))?;
     let count = artifacts.len();
     let url = redact_url(&args.rpc);
-    if !records.is_empty() && address_book_chain_id.is_none() {
-        terminal_output::print_warning(&format!(
-            "{url} ignores the addresses of deployments: upgrade it to 0.6.0, and send them again"
-        ));
-    }
 
     let mut sent = format!("{count} {}", if count == 1 { "contract" } else { "contracts" });
-    if let Some(chain_id) = address_book_chain_id.filter(|_| !records.is_empty()) {
+    if !records.is_empty() {
         let foreign_count = records.iter().filter(|it| it.is_of_another_chain(chain_id)).count();
         let record_count = records.len();
         // A record of another chain id applies too, if this chain has its transaction.
@@ -69,17 +63,15 @@ pub(crate) fn run(args: ArtifactUploadArgs, format: OutputFormat) -> anyhow::Res
             ),
         };
     }
-    match format {
-        OutputFormat::Json => terminal_output::print_json(
-            &json!({ "contracts": count, "deployments": records.len(), "changed": has_new }),
-        ),
-        OutputFormat::Text if has_new => terminal_output::print_result(&format!(
+    let result = json!({ "contracts": count, "deployments": records.len(), "changed": has_new });
+    let text = if has_new {
+        format!(
             "sent the names and ABIs of {sent} to {url}; the live page and `blockraft tx` now show them"
-        )),
-        OutputFormat::Text => terminal_output::print_result(&format!(
-            "{url} already has the names and ABIs of {sent}"
-        )),
-    }
+        )
+    } else {
+        format!("{url} already has the names and ABIs of {sent}")
+    };
+    format.print(&result, &text);
     Ok(ExitCode::SUCCESS)
 }
 
@@ -104,7 +96,7 @@ pub(super) fn into_requests(
     Ok(requests)
 }
 
-/// Sends the requests, and asks whether the node uses deployment records.
+/// Sends the requests, and asks for the chain's id.
 async fn upload(
     mut node: RpcEndpoint,
     url: &str,
@@ -128,12 +120,7 @@ async fn upload(
         has_new |= new_count > 0;
     }
 
-    // A cursor past the end reads no contract.
-    let probe = client.request::<Value, _>("blockraft_addressBook", ("", u32::MAX)).await;
-    if matches!(probe, Err(ClientError::Call(refusal)) if refusal.code() == METHOD_NOT_FOUND_CODE) {
-        return Ok(UploadOutcome { has_new, address_book_chain_id: None });
-    }
     let chain_id = client.request::<U64, _>("eth_chainId", rpc_params![]).await;
     let chain_id = chain_id.map_err(|error| explain_request_error(error, url))?;
-    Ok(UploadOutcome { has_new, address_book_chain_id: Some(chain_id.to()) })
+    Ok(UploadOutcome { has_new, chain_id: chain_id.to() })
 }
