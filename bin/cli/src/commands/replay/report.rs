@@ -145,6 +145,10 @@ pub(super) struct BlockReplayTotals {
 }
 
 impl BlockReplayFailure {
+    fn new(status: BlockReplayStatus, reason: String) -> Self {
+        Self { status, transaction_index: None, transaction_hash: None, field: None, reason }
+    }
+
     pub(super) fn from_serial_error(error: ExecutionError, state: &BlockPreState) -> Self {
         let mut failure = Self::from_engine_error(&error);
         failure.reason = error.to_string();
@@ -189,10 +193,7 @@ impl BlockReplayFailure {
 
     /// Describes an error that only the cluster produced.
     pub(super) fn from_cluster_error(reason: &str) -> Self {
-        Self {
-            field: None,
-            ..Self::block_field_mismatch("", format!("failed only on the cluster: {reason}"))
-        }
+        Self::new(BlockReplayStatus::Failed, format!("failed only on the cluster: {reason}"))
     }
 
     pub(super) fn receipt_mismatch(
@@ -209,13 +210,7 @@ impl BlockReplayFailure {
     }
 
     pub(super) fn block_field_mismatch(field: &'static str, reason: String) -> Self {
-        Self {
-            status: BlockReplayStatus::Failed,
-            transaction_index: None,
-            transaction_hash: None,
-            field: Some(field),
-            reason,
-        }
+        Self { field: Some(field), ..Self::new(BlockReplayStatus::Failed, reason) }
     }
 }
 
@@ -243,19 +238,8 @@ impl BlockReplayReport {
     }
 
     pub(super) fn unreadable(folder: &Path, error: &anyhow::Error) -> Self {
-        let error = BlockReplayFailure {
-            status: BlockReplayStatus::Unreadable,
-            transaction_index: None,
-            transaction_hash: None,
-            field: None,
-            reason: format!("{error:#}"),
-        };
-        Self {
-            path: folder.to_owned(),
-            status: BlockReplayStatus::Unreadable,
-            error: Some(error),
-            ..Self::default()
-        }
+        let failure = BlockReplayFailure::new(BlockReplayStatus::Unreadable, format!("{error:#}"));
+        Self { path: folder.to_owned(), ..Self::default() }.into_failed(failure)
     }
 
     pub(super) fn into_passed(self) -> Self {
@@ -303,19 +287,13 @@ impl BlockReplayTotals {
         let passed: Vec<&BlockReplayReport> =
             reports.iter().filter(|report| report.status == BlockReplayStatus::Passed).collect();
         let rounds: Vec<BlockExecutionTimings> = (0..repeats)
-            .map(|round| BlockExecutionTimings {
-                baseline_seconds: passed
-                    .iter()
-                    .map(|report| report.times[round].baseline_seconds)
-                    .sum(),
-                serial_seconds: passed
-                    .iter()
-                    .map(|report| report.times[round].serial_seconds)
-                    .sum(),
-                engine_seconds: passed
-                    .iter()
-                    .map(|report| report.times[round].engine_seconds)
-                    .sum(),
+            .map(|round| {
+                let times = || passed.iter().map(|report| report.times[round]);
+                BlockExecutionTimings {
+                    baseline_seconds: times().map(|times| times.baseline_seconds).sum(),
+                    serial_seconds: times().map(|times| times.serial_seconds).sum(),
+                    engine_seconds: times().map(|times| times.engine_seconds).sum(),
+                }
             })
             .collect();
         let gas_used = passed.iter().map(|report| report.gas_used).sum();
