@@ -4,7 +4,7 @@
 mod dev_rpc_methods;
 mod rpc_method_properties;
 
-use crate::cli::Cli;
+use crate::{cli::Cli, system::progress_bar::group_digits};
 use clap::{Arg, ArgAction, Command, CommandFactory};
 use serde_json::Value;
 use std::{collections::BTreeMap, fmt::Write, fs, path::Path};
@@ -378,12 +378,4 @@ fn format_bytes(value: u64) -> String {
         }
     }
     group_digits(value)
-}
-
-/// Formats a number in groups of three digits.
-fn group_digits(value: u64) -> String {
-    let digits = value.to_string();
-    let groups =
-        digits.as_bytes().rchunks(3).rev().map(|group| std::str::from_utf8(group).unwrap());
-    groups.collect::<Vec<_>>().join(",")
 }

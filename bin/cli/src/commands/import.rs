@@ -81,9 +81,9 @@ pub(crate) fn run(args: ImportChainArgs, format: OutputFormat) -> anyhow::Result
     let elapsed = progress.finish();
     if imported.progress.imported_blocks > 0 {
         let ChainImportProgress { imported_blocks: blocks, gas_used, .. } = imported.progress;
-        terminal_output::print_progress(&progress_bar::format_throughput_summary(
-            "imported", blocks, gas_used, elapsed,
-        ));
+        let summary =
+            progress_bar::format_progress_line("imported", blocks, None, gas_used, elapsed);
+        terminal_output::print_progress(&summary);
         terminal_output::print_progress(&format_stage_utilisation(&imported.stage_times, elapsed));
     }
     print_import_summary(&imported, elapsed, format);

@@ -27,7 +27,6 @@ use std::{
     path::Path,
     process::ExitCode,
     sync::Arc,
-    time::{SystemTime, UNIX_EPOCH},
 };
 
 /// The built-in genesis JSON, which `dev` and `devnet` use without `--genesis`.
@@ -163,11 +162,9 @@ fn print_genesis_findings(path: &Path, genesis: &ClusterGenesis) {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "a fork far ahead is harmless")]
 fn diagnose_genesis(genesis: &ClusterGenesis) -> Vec<GenesisDiagnostic> {
-    genesis.diagnose_unsupported_keys(
-        SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
-    )
+    // A hardfork far ahead is harmless.
+    genesis.diagnose_unsupported_keys(blockraft_node::unix_now_seconds())
 }
 
 /// Fails if a JSON key of the genesis describes a chain that this release refuses to create.

@@ -7,7 +7,7 @@ use crate::{
     accounts::{DEV_MNEMONIC, DevAccount, are_public_test_accounts},
     cli::AuthRpcArgs,
     commands::engine_api,
-    system::host_address,
+    system::{host_address, progress_bar::group_digits},
 };
 use alloy_primitives::{U256, utils::format_ether};
 use blockraft_node::{AccountPartitionId, ExecutionDistributionPolicy, PartitionOwnerMap};
@@ -347,13 +347,7 @@ fn suggested_transfer<'a>(
 fn format_ether_grouped(wei: U256) -> String {
     let ether = format_ether(wei);
     let (whole, fraction) = ether.split_once('.').unwrap_or((&ether, ""));
-    let mut text = String::new();
-    for (index, digit) in whole.chars().enumerate() {
-        if index > 0 && (whole.len() - index).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
+    let text = group_digits(whole);
     match fraction.trim_end_matches('0') {
         "" => text,
         fraction => format!("{text}.{fraction}"),

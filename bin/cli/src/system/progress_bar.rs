@@ -98,19 +98,9 @@ pub(crate) fn format_percent_and_eta(percent: u8, seconds_left: Option<u64>) -> 
     format!("{percent}%{}", left.unwrap_or_default())
 }
 
-/// Formats the throughput of a finished run: `imported 600 blocks 3,540 blk/s 720.4 Mgas/s`.
-pub(crate) fn format_throughput_summary(
-    verb: &str,
-    blocks: u64,
-    gas: u64,
-    elapsed: Duration,
-) -> String {
-    format_progress_line(verb, blocks, None, gas, elapsed)
-}
-
 /// Formats a progress line:
 /// `imported 12,400/50,000 blocks 24.8% 310 blk/s 1.9 Ggas/s eta 2m`
-fn format_progress_line(
+pub(crate) fn format_progress_line(
     verb: &str,
     blocks: u64,
     total: Option<u64>,
@@ -153,7 +143,8 @@ fn format_duration(seconds: f64) -> String {
     }
 }
 
-fn group_digits(number: u64) -> String {
+/// Formats a whole number with commas between groups of three digits.
+pub(crate) fn group_digits(number: impl std::fmt::Display) -> String {
     let digits = number.to_string();
     let groups = digits.as_bytes().rchunks(3).rev();
     let groups: Vec<_> = groups.map(|group| String::from_utf8_lossy(group)).collect();

@@ -27,11 +27,9 @@ use blockraft_primitives::{ChainSpec, PoaClientDeviationSet, Receipt, Transactio
 use blockraft_upstream::ExecutionWitnessState;
 use blockraft_validation::receipts_root_and_bloom;
 use nix::time::{ClockId, clock_gettime};
+use parking_lot::Mutex;
 use rayon::prelude::*;
-use std::{
-    path::Path,
-    sync::{Mutex, MutexGuard},
-};
+use std::path::Path;
 
 /// Maximum number of execution-derived header fields that are patched to diagnose an engine
 /// failure.
@@ -160,7 +158,7 @@ impl BlockReplayer {
                         let writes = run.result.written_locations;
                         let feedback =
                             BlockExecutionFeedback { gas_used, writes, ..Default::default() };
-                        self.lock_planner().update_predictions(&block.transactions, &feedback);
+                        self.planner.lock().update_predictions(&block.transactions, &feedback);
                     }
                     (
                         run.seconds,
@@ -313,10 +311,6 @@ impl BlockReplayer {
         }
     }
 
-    fn lock_planner(&self) -> MutexGuard<'_, ExecutionPlanner> {
-        self.planner.lock().expect("a panic ends the replay")
-    }
-
     /// Returns the transactions of each executor, as a cluster would plan the block.
     fn assign_transactions(&self, input: &BlockExecutionInput<'_>) -> Vec<Vec<usize>> {
         let nodes = Vec::from_iter(0..self.executor_count as u64);
@@ -329,7 +323,7 @@ impl BlockReplayer {
             threads: 1,
             tx_placement: TxPlacementMode::Balanced,
         };
-        let plan = self.lock_planner().plan(input.transactions, options);
+        let plan = self.planner.lock().plan(input.transactions, options);
         let mut planned = vec![Vec::new(); self.executor_count];
         for share in plan.into_iter().flat_map(|plan| plan.tx_assignments) {
             planned[share.node as usize].extend(share.tx_indices);

@@ -7,7 +7,8 @@ use super::{
     text_report,
 };
 use blockraft_primitives::escape_html;
-use std::{env::consts, fs, time::SystemTime};
+use std::{env::consts, fs};
+use x509_parser::time::ASN1Time;
 
 const REPORT_CSS: &str = "body{font:15px system-ui,sans-serif;max-width:60rem;margin:2rem auto;padding:0 1rem;color:#1c2430}\
     table{border-collapse:collapse;width:100%}td,th{padding:.15rem .5rem;text-align:left;font-variant-numeric:tabular-nums}\
@@ -59,10 +60,7 @@ impl BlockReplayEnvironment {
             chain_id: replayer.spec.chain_id,
             engine_location,
             machine_description: format!("{model}, {cores} cores, {}", consts::OS),
-            finished_at_unix_seconds: SystemTime::UNIX_EPOCH
-                .elapsed()
-                .unwrap_or_default()
-                .as_secs(),
+            finished_at_unix_seconds: blockraft_node::unix_now_seconds(),
         }
     }
 }
@@ -224,26 +222,9 @@ fn render_bar_plot(
 
 /// Formats a Unix timestamp as a UTC date with hours and minutes.
 fn format_utc(unix_seconds: u64) -> String {
-    let mut year = 1970_u64;
-    let mut month = 1;
-    let mut days = unix_seconds / 86_400;
-    loop {
-        let is_leap =
-            year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-        let length = match month {
-            2 => 28 + u64::from(is_leap),
-            4 | 6 | 9 | 11 => 30,
-            _ => 31,
-        };
-        if days < length {
-            let hour = unix_seconds / 3_600 % 24;
-            let minute = unix_seconds / 60 % 60;
-            return format!("{year}-{month:02}-{:02} {hour:02}:{minute:02} UTC", days + 1);
-        }
-        days -= length;
-        year += month / 12;
-        month = month % 12 + 1;
-    }
+    let time = ASN1Time::from_timestamp(unix_seconds.cast_signed());
+    let time = time.expect("the clock is before the year 10000").to_datetime();
+    format!("{} {:02}:{:02} UTC", time.date(), time.hour(), time.minute())
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use blockraft_primitives::{
 use blockraft_rpc_dev::IndexedStateDump;
 use serde::Deserialize;
 use serde_json::value::{RawValue, to_raw_value};
-use std::{collections::BTreeMap, io, path::Path, time::SystemTime};
+use std::{collections::BTreeMap, io, path::Path};
 
 /// anvil's default chain id, which differs from that of `dev`.
 const ANVIL_CHAIN_ID: u64 = 31337;
@@ -54,7 +54,7 @@ pub(super) async fn build_anvil_genesis(
         Some(path) => {
             read_init_file(args, path, built_in).with_context(|| path.display().to_string())?
         }
-        None => Genesis { timestamp: unix_seconds(), ..built_in },
+        None => Genesis { timestamp: blockraft_node::unix_now_seconds(), ..built_in },
     };
     for (address, balance) in &args.fund_accounts {
         genesis.alloc.entry(*address).or_default().balance = *balance;
@@ -247,11 +247,6 @@ fn insert_default(object: &mut RawJsonObject, key: &str, value: u64) -> serde_js
         object.insert(key.to_owned(), to_raw_value(&value)?);
     }
     Ok(())
-}
-
-#[expect(clippy::disallowed_methods, reason = "a chain for tests begins now")]
-fn unix_seconds() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_secs())
 }
 
 #[cfg(test)]
