@@ -3,7 +3,7 @@
 
 use crate::{
     cpu_time::PROCESS_CPU_CLOCK,
-    state_storage::clock_seconds,
+    state_storage::measure_seconds,
     stdout::BenchOutputFormat,
     workload_file::{SignedTx, SignedWorkload},
 };
@@ -114,9 +114,8 @@ struct TxCpuCostBenchmark {
 }
 
 fn accumulate_cpu_seconds<T>(total: &mut f64, run: impl FnOnce() -> T) -> T {
-    let start = clock_seconds(PROCESS_CPU_CLOCK);
-    let result = run();
-    *total += clock_seconds(PROCESS_CPU_CLOCK) - start;
+    let (seconds, result) = measure_seconds(PROCESS_CPU_CLOCK, run);
+    *total += seconds;
     result
 }
 
@@ -191,7 +190,12 @@ impl TxCpuCostBenchmark {
             )
         });
         let transactions = transactions.into_iter().collect::<Result<Vec<_>, _>>()?;
-        let attributes = block_attributes(self.parent.timestamp + 1);
+        let attributes = BlockAttributes {
+            timestamp: self.parent.timestamp + 1,
+            gas_limit: BLOCK_GAS_LIMIT,
+            parent_beacon_block_root: Some(B256::ZERO),
+            ..Default::default()
+        };
         let built =
             build_block(&self.genesis.spec, &self.state, &self.parent, &attributes, &transactions)?;
         ensure!(
@@ -243,23 +247,6 @@ fn decode_and_hash(raw: &Bytes) -> anyhow::Result<TxEnvelope> {
     )?;
     tx.tx_hash();
     Ok(tx)
-}
-
-fn block_attributes(timestamp: u64) -> BlockAttributes {
-    BlockAttributes {
-        timestamp,
-        fee_recipient: alloy_primitives::Address::ZERO,
-        gas_limit: BLOCK_GAS_LIMIT,
-        prev_randao: B256::ZERO,
-        extra_data: Bytes::new(),
-        parent_beacon_block_root: Some(B256::ZERO),
-        withdrawals: Vec::new(),
-        slot_number: None,
-        gasless: false,
-        base_fee: None,
-        use_exact_gas_limit: false,
-        difficulty: None,
-    }
 }
 
 type SortedStateRecords<K> = Vec<(K, Vec<u8>)>;

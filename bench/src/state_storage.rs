@@ -11,7 +11,8 @@ pub(crate) mod synthetic_chain;
 mod trie;
 
 use crate::{
-    performance_targets::BenchmarkThresholds, stdout::BenchOutputFormat, text_table::TableLayout,
+    cpu_time::PROCESS_CPU_CLOCK, performance_targets::BenchmarkThresholds,
+    stdout::BenchOutputFormat, text_table::TableLayout,
 };
 use clap::{Args, ValueEnum};
 use nix::time::{ClockId, clock_gettime};
@@ -138,16 +139,21 @@ pub(crate) fn clock_seconds(clock: ClockId) -> f64 {
     time.tv_sec() as f64 + time.tv_nsec() as f64 / 1e9
 }
 
-/// Calls `run` several times, and returns the minimum CPU time of this thread in seconds.
-pub(crate) fn min_thread_cpu_seconds(runs: usize, mut run: impl FnMut()) -> f64 {
-    min_elapsed_seconds(ClockId::CLOCK_THREAD_CPUTIME_ID, runs, &mut run)
+/// Calls `run`, and returns the seconds that it took on `clock`, and its result.
+pub(crate) fn measure_seconds<T>(clock: ClockId, run: impl FnOnce() -> T) -> (f64, T) {
+    let start = clock_seconds(clock);
+    let result = run();
+    (clock_seconds(clock) - start, result)
 }
 
-fn min_elapsed_seconds(clock: ClockId, runs: usize, run: &mut dyn FnMut()) -> f64 {
-    let times = (0..runs).map(|_| {
-        let start = clock_seconds(clock);
-        run();
-        clock_seconds(clock) - start
-    });
+/// Returns the CPU time that all threads use during `run`, in seconds.
+fn process_cpu_seconds<E>(run: impl FnOnce() -> Result<(), E>) -> Result<f64, E> {
+    let (seconds, result) = measure_seconds(PROCESS_CPU_CLOCK, run);
+    result.map(|()| seconds)
+}
+
+/// Calls `run` several times, and returns the minimum CPU time of this thread in seconds.
+pub(crate) fn min_thread_cpu_seconds(runs: usize, mut run: impl FnMut()) -> f64 {
+    let times = (0..runs).map(|_| measure_seconds(ClockId::CLOCK_THREAD_CPUTIME_ID, &mut run).0);
     times.fold(f64::MAX, f64::min)
 }

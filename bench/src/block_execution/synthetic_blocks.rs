@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     performance_targets::{NO_BOUNDS, lower_bounds, upper_bounds},
-    state_storage::clock_seconds,
+    state_storage::{clock_seconds, measure_seconds},
     stats::SampleSpread,
 };
 use alloy_eips::eip7002::WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS;
@@ -29,13 +29,6 @@ const THREAD_CPU_CLOCK: ClockId = ClockId::CLOCK_THREAD_CPUTIME_ID;
 
 /// Number of simulated remote executors whose outcomes the leader receives.
 const REMOTE_EXECUTOR_COUNT: usize = 4;
-
-/// Runs a function and returns its time in seconds.
-fn measure_seconds<T>(clock: ClockId, run: impl FnOnce() -> T) -> (f64, T) {
-    let start = clock_seconds(clock);
-    let result = run();
-    (clock_seconds(clock) - start, result)
-}
 
 fn measure_thread_cpu_seconds<T>(run: impl FnOnce() -> T) -> (f64, T) {
     measure_seconds(ClockId::CLOCK_THREAD_CPUTIME_ID, run)
@@ -580,7 +573,7 @@ pub(super) fn measure_ecrecover_calls(
     repeats: usize,
     report: &mut ExecutionBenchReport,
 ) -> anyhow::Result<()> {
-    ThreadPoolBuilder::new().num_threads(1).build()?.install(|| {
+    build_thread_pool(1)?.install(|| {
         let bench = BlockExecutionBenchmark::new(BlockWorkloadBuilder::new()?.ecrecover_block()?);
         let mut plain = TimingSamples::default();
         let mut engine = TimingSamples::default();

@@ -1,10 +1,10 @@
 //! Compares the cost of storing a block in the tables with that of append-only files.
 
 use super::{
-    BenchThresholdReport, clock_seconds,
+    BenchThresholdReport, process_cpu_seconds,
     synthetic_chain::{SyntheticChainStore, numbered_address},
 };
-use crate::{cpu_time::PROCESS_CPU_CLOCK, performance_targets::NO_BOUNDS, stats::SampleSpread};
+use crate::{performance_targets::NO_BOUNDS, stats::SampleSpread};
 use alloy_consensus::{Eip658Value, Signed, TxEip1559, TxEnvelope, transaction::Recovered};
 use alloy_primitives::{B256, Signature, TxKind, U256};
 use blockraft_primitives::{
@@ -162,13 +162,6 @@ fn random_transfer_block(rng: &mut SmallRng) -> (Vec<Transaction>, Vec<Receipt>)
             (Arc::new(Recovered::new_unchecked(signed, sender)), receipt)
         })
         .unzip()
-}
-
-/// Returns the CPU time that the whole process uses during `run`, in seconds.
-fn process_cpu_seconds<E>(run: impl FnOnce() -> Result<(), E>) -> Result<f64, E> {
-    let start = clock_seconds(PROCESS_CPU_CLOCK);
-    run()?;
-    Ok(clock_seconds(PROCESS_CPU_CLOCK) - start)
 }
 
 /// A file of concatenated values and a file of their end offsets: the minimal custom layout.

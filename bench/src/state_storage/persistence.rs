@@ -1,11 +1,10 @@
 //! Compares the cost of persisting a changed key with that of a write to a bare table.
 
 use super::{
-    BenchThresholdReport, clock_seconds,
+    BenchThresholdReport, process_cpu_seconds,
     synthetic_chain::{SyntheticChainStore, numbered_address},
 };
 use crate::{
-    cpu_time::PROCESS_CPU_CLOCK,
     performance_targets::upper_bounds,
     stats::{SampleSpread, median},
 };
@@ -50,7 +49,7 @@ pub(super) fn measure_persistence(
         }
         let store = &chain.store;
         let store_seconds = process_cpu_seconds(|| pool.install(|| persist_backlog(store)))?;
-        let bare_table_seconds = process_cpu_seconds(|| Ok(plain.upsert(&accounts, &slots)?))?;
+        let bare_table_seconds = process_cpu_seconds(|| plain.upsert(&accounts, &slots))?;
         Ok((store_seconds, bare_table_seconds))
     };
     // Odd numbers are slots, even ones accounts.
@@ -85,12 +84,6 @@ pub(super) fn measure_persistence(
         upper_bounds(1.3, 1.1),
     );
     Ok(())
-}
-
-fn process_cpu_seconds(run: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<f64> {
-    let start = clock_seconds(PROCESS_CPU_CLOCK);
-    run()?;
-    Ok(clock_seconds(PROCESS_CPU_CLOCK) - start)
 }
 
 fn persist_backlog(store: &blockraft_storage::Store) -> anyhow::Result<()> {

@@ -4,8 +4,8 @@
 use alloy_consensus::{Eip658Value, Header, Sealable, Sealed};
 use alloy_primitives::{Address, B256, Log};
 use blockraft_primitives::{
-    AppliedLogPosition, ClusterGenesis, CommittedBlock, PoolAdmissionId, RaftLogPosition, Receipt,
-    SealedBlock, StateDiff, Transaction,
+    AppliedLogPosition, ClusterGenesis, CommittedBlock, RaftLogPosition, Receipt, SealedBlock,
+    StateDiff, Transaction,
 };
 use blockraft_storage::{NodeIdentity, StateMachineUpdate, Store, StoreOptions, init_datadir};
 use std::{path::Path, sync::Arc};
@@ -57,20 +57,14 @@ impl SyntheticChainStore {
         };
         self.head = block.header.clone();
         let position = Some(RaftLogPosition { term: 1, leader: 1, index: number });
+        let applied = AppliedLogPosition { position, ..Default::default() };
         self.store.apply(StateMachineUpdate {
-            applied_position: AppliedLogPosition {
-                position,
-                membership: Vec::new(),
-                next_admission: PoolAdmissionId(0),
-            },
             block: Some(CommittedBlock {
                 block: Arc::new(block),
                 diff: Arc::new(diff),
                 access_list: None,
             }),
-            pool_changes: Vec::new(),
-            settings: None,
-            dev_chain_state: None,
+            ..StateMachineUpdate::applied_position_only(applied)
         });
     }
 }

@@ -1,9 +1,12 @@
 //! Measures the state trie: batched keccak, updates and root computation on one and two cores, and
 //! memory usage.
 
-use super::{BenchThresholdReport, clock_seconds, min_elapsed_seconds, min_thread_cpu_seconds};
+use super::{
+    BenchThresholdReport, measure_seconds, min_thread_cpu_seconds,
+    synthetic_chain::numbered_address,
+};
 use crate::performance_targets::{NO_BOUNDS, lower_bounds, upper_bounds};
-use alloy_primitives::{Address, B256, U256, keccak256};
+use alloy_primitives::{B256, U256, keccak256};
 use alloy_rlp::Encodable;
 use alloy_trie::{EMPTY_ROOT_HASH, HashBuilder, Nibbles, TrieAccount};
 use blockraft_keccak::keccak256_batch;
@@ -56,10 +59,6 @@ fn measure_batched_keccak(len: usize, report: &mut BenchThresholdReport) {
     );
 }
 
-fn numbered_address(n: usize) -> Address {
-    Address::left_padding_from(&(n as u64).to_be_bytes())
-}
-
 fn random_account(rng: &mut SmallRng) -> Account {
     let balance = U256::from(rng.random::<u64>());
     Account { nonce: rng.random_range(0..1000), balance, ..Account::default() }
@@ -94,11 +93,9 @@ fn measure_account_updates(
     flat.sort_unstable_by_key(|(key, _)| *key);
     let (full, full_root) = rebuild_with_hash_builder(&flat);
 
-    let (mut trie, build_seconds) = pools.0.install(|| {
-        let start = clock_seconds(ClockId::CLOCK_THREAD_CPUTIME_ID);
-        build_trie(&flat)
-            .map(|trie| (trie, clock_seconds(ClockId::CLOCK_THREAD_CPUTIME_ID) - start))
-    })?;
+    let (build_seconds, trie) =
+        pools.0.install(|| measure_seconds(ClockId::CLOCK_THREAD_CPUTIME_ID, || build_trie(&flat)));
+    let mut trie = trie?;
     anyhow::ensure!(
         trie.root() == full_root,
         "the computed state root differs from alloy-trie's root"
@@ -198,8 +195,8 @@ fn two_core_speedup(
     let mut best = [f64::MAX; 2];
     for (run, diff) in diffs.iter().enumerate() {
         let pool = if run % 2 == 0 { &pools.0 } else { &pools.1 };
-        let seconds = pool.install(|| {
-            min_elapsed_seconds(ClockId::CLOCK_MONOTONIC, 1, &mut || {
+        let (seconds, ()) = pool.install(|| {
+            measure_seconds(ClockId::CLOCK_MONOTONIC, || {
                 trie.update(diff);
                 black_box(trie.root());
             })
