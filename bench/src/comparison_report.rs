@@ -92,11 +92,9 @@ fn write_workload_files(args: &ComparisonReportArgs, dir: &Path) -> anyhow::Resu
     let kinds = [(WorkloadKind::Transfer, "transfers"), (WorkloadKind::Erc20, "token transfers")];
     let write = |(workload, name): (WorkloadKind, &str)| {
         let out = dir.join(name).with_extension("ndjson");
-        workload_generator::generate_workload_file(&GenerateWorkloadArgs {
-            count: args.count,
-            out: out.clone(),
-            ..GenerateWorkloadArgs::with_defaults(workload)
-        })?;
+        let defaults = GenerateWorkloadArgs::with_defaults(workload);
+        let options = GenerateWorkloadArgs { count: args.count, ..defaults };
+        workload_generator::generate_workload(&options)?.write(&out)?;
         Ok(out)
     };
     kinds.into_iter().map(write).collect()

@@ -105,14 +105,7 @@ impl WorkloadKind {
 
 impl fmt::Display for WorkloadKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Transfer => "transfer",
-            Self::Erc20 => "erc20",
-            Self::Heavy => "heavy",
-            Self::Hot => "hot",
-            Self::Wallet => "wallet",
-            Self::Voting => "voting",
-        })
+        f.pad(self.to_possible_value().expect("no workload is hidden").get_name())
     }
 }
 
@@ -223,7 +216,8 @@ pub(crate) fn run(args: &GenerateWorkloadArgs, format: BenchOutputFormat) -> any
         );
         None
     };
-    let workload = generate_workload_file(args)?;
+    let workload = generate_workload(args)?;
+    workload.write(&args.out)?;
     format.print_result(&GeneratedWorkloadReport {
         file: args.out.clone(),
         setup: workload.setup.len(),
@@ -231,15 +225,6 @@ pub(crate) fn run(args: &GenerateWorkloadArgs, format: BenchOutputFormat) -> any
         conflicts,
     });
     Ok(())
-}
-
-/// Signs the workload and writes it to its file.
-pub(crate) fn generate_workload_file(
-    args: &GenerateWorkloadArgs,
-) -> anyhow::Result<SignedWorkload> {
-    let workload = generate_workload(args)?;
-    workload.write(&args.out)?;
-    Ok(workload)
 }
 
 /// Signs the workload on all cores.
@@ -307,16 +292,25 @@ pub(crate) struct UnsignedCall {
 }
 
 impl UnsignedCall {
+    /// Creates a measured call without value.
+    fn new(sender_index: usize, to: Address, input: Bytes, gas_limit: u64) -> Self {
+        Self { sender_index, to: to.into(), value: U256::ZERO, input, gas_limit, phase: None }
+    }
+
+    /// Creates a call without value from the first sender, which is part of the setup.
+    fn setup(to: TxKind, input: Bytes, gas_limit: u64) -> Self {
+        let phase = Some(WorkloadPhase::Setup);
+        Self { sender_index: 0, to, value: U256::ZERO, input, gas_limit, phase }
+    }
+
+    /// Creates a measured transfer of ether.
+    fn transfer(sender_index: usize, to: Address, value: U256) -> Self {
+        Self { value, ..Self::new(sender_index, to, Bytes::new(), VALUE_TRANSFER_GAS) }
+    }
+
     /// Creates a transfer from the first sender, which is part of the setup.
     pub(crate) fn funding(to: Address, value: U256) -> Self {
-        Self {
-            sender_index: 0,
-            to: TxKind::Call(to),
-            value,
-            input: Bytes::new(),
-            gas_limit: VALUE_TRANSFER_GAS,
-            phase: Some(WorkloadPhase::Setup),
-        }
+        Self { phase: Some(WorkloadPhase::Setup), ..Self::transfer(0, to, value) }
     }
 
     /// Returns the selector of the called function, which is `0x` for a transfer.
@@ -332,13 +326,9 @@ impl UnsignedCall {
 
 /// Returns the calls of the transfer workload.
 pub(crate) fn transfer_calls(args: &GenerateWorkloadArgs) -> Vec<UnsignedCall> {
-    let call = |index: u64| UnsignedCall {
-        sender_index: (index % args.accounts as u64) as usize,
-        to: TxKind::Call(recipient_address(args.seed, index)),
-        value: U256::from(1),
-        input: Bytes::new(),
-        gas_limit: VALUE_TRANSFER_GAS,
-        phase: None,
+    let call = |index: u64| {
+        let sender = (index % args.accounts as u64) as usize;
+        UnsignedCall::transfer(sender, recipient_address(args.seed, index), U256::ONE)
     };
     (0..args.count).map(call).collect()
 }
@@ -351,30 +341,18 @@ pub(crate) fn token_calls(
     balance: u64,
 ) -> Vec<UnsignedCall> {
     let token = senders[0].address().create(args.nonce);
-    let setup = |to, input: Vec<u8>, gas_limit| UnsignedCall {
-        sender_index: 0,
-        to,
-        value: U256::ZERO,
-        input: input.into(),
-        gas_limit,
-        phase: Some(WorkloadPhase::Setup),
-    };
+
     let creation = hex::decode(TOKEN_CREATION_CODE.trim()).expect("the committed file is hex");
-    let mut calls = vec![setup(TxKind::Create, creation, DEPLOY_GAS_LIMIT)];
+    let mut calls = vec![UnsignedCall::setup(TxKind::Create, creation.into(), DEPLOY_GAS_LIMIT)];
     calls.extend(senders.iter().map(|sender| {
         let input = mintCall { to: sender.address(), value: U256::from(balance) }.abi_encode();
-        setup(TxKind::Call(token), input, MINT_GAS_LIMIT)
+        UnsignedCall::setup(token.into(), input.into(), MINT_GAS_LIMIT)
     }));
     calls.extend((0..args.count).map(|index| {
         let to = recipient_address(args.seed, index);
-        UnsignedCall {
-            sender_index: (index % senders.len() as u64) as usize,
-            to: TxKind::Call(token),
-            value: U256::ZERO,
-            input: transferCall { to, value: U256::from(1) }.abi_encode().into(),
-            gas_limit: TOKEN_TRANSFER_GAS_LIMIT,
-            phase: None,
-        }
+        let sender = (index % senders.len() as u64) as usize;
+        let input = transferCall { to, value: U256::ONE }.abi_encode();
+        UnsignedCall::new(sender, token, input.into(), TOKEN_TRANSFER_GAS_LIMIT)
     }));
     calls
 }
@@ -388,15 +366,9 @@ pub(crate) fn hashing_contract_calls(
 ) -> Vec<UnsignedCall> {
     let deployer = senders[0].address();
     let hashes = args.conflicts.weight.unwrap_or(HASHES_PER_HEAVY_CALL);
-    let deploy = |_| UnsignedCall {
-        sender_index: 0,
-        to: TxKind::Create,
-        value: U256::ZERO,
-        input: HASHING_CONTRACT_CREATION_CODE.into(),
-        gas_limit: DEPLOY_GAS_LIMIT,
-        phase: Some(WorkloadPhase::Setup),
-    };
-    let mut calls: Vec<UnsignedCall> = (0..HASHING_CONTRACT_COUNT).map(deploy).collect();
+    let creation = HASHING_CONTRACT_CREATION_CODE.into();
+    let deploy = UnsignedCall::setup(TxKind::Create, creation, DEPLOY_GAS_LIMIT);
+    let mut calls = vec![deploy; HASHING_CONTRACT_COUNT as usize];
     calls.extend((0..args.count).map(|index| {
         let sender = index % senders.len() as u64;
         let owner = if args.workload == WorkloadKind::Hot { 0 } else { sender };
@@ -404,14 +376,8 @@ pub(crate) fn hashing_contract_calls(
         // No two calls compute the same hashes, so a cache of hashes cannot serve them.
         let seed = U256::from(index).to_be_bytes();
         let input = [U256::from(hashes).to_be_bytes::<32>(), slots.0, seed].concat();
-        UnsignedCall {
-            sender_index: sender as usize,
-            to: TxKind::Call(deployer.create(args.nonce + owner % HASHING_CONTRACT_COUNT)),
-            value: U256::ZERO,
-            input: input.into(),
-            gas_limit: HEAVY_CALL_GAS_LIMIT,
-            phase: None,
-        }
+        let contract = deployer.create(args.nonce + owner % HASHING_CONTRACT_COUNT);
+        UnsignedCall::new(sender as usize, contract, input.into(), HEAVY_CALL_GAS_LIMIT)
     }));
     calls
 }
@@ -440,14 +406,7 @@ pub(crate) fn sign_value_transfer(
     nonce: u64,
     receiver: u64,
 ) -> SignedTx {
-    let call = UnsignedCall {
-        sender_index: 0,
-        to: TxKind::Call(recipient_address(0, receiver)),
-        value: U256::from(1),
-        input: Bytes::new(),
-        gas_limit: VALUE_TRANSFER_GAS,
-        phase: None,
-    };
+    let call = UnsignedCall::transfer(0, recipient_address(0, receiver), U256::ONE);
     sign_call(signer, chain_id, nonce, call)
 }
 
@@ -460,14 +419,7 @@ pub(crate) fn sign_contract_call(
     input: Bytes,
     gas_limit: u64,
 ) -> SignedTx {
-    let to = TxKind::Call(to);
-    let value = U256::ZERO;
-    sign_call(
-        signer,
-        chain_id,
-        nonce,
-        UnsignedCall { sender_index: 0, to, value, input, gas_limit, phase: None },
-    )
+    sign_call(signer, chain_id, nonce, UnsignedCall::new(0, to, input, gas_limit))
 }
 
 /// Derives a recipient address, whose private key is unknown, from a seed and an index.

@@ -7,10 +7,7 @@ mod lending_actions;
 mod lending_market;
 mod npm_artifacts;
 
-use super::{
-    MAX_FEE_PER_GAS, PRIORITY_FEE_PER_GAS, UnsignedCall, VALUE_TRANSFER_GAS, sign_calls,
-    transferCall,
-};
+use super::{MAX_FEE_PER_GAS, PRIORITY_FEE_PER_GAS, UnsignedCall, sign_calls, transferCall};
 use crate::{
     funded_accounts, genesis::CHAIN_ID, stdout::BenchOutputFormat, workload_file::SignedWorkload,
 };
@@ -163,19 +160,15 @@ impl TrafficGenerator {
     }
 
     fn ether_transfer(&mut self) -> UnsignedCall {
-        let call = new_call(
-            self.random_sender().0,
-            self.random_sender().1,
-            Bytes::new(),
-            VALUE_TRANSFER_GAS,
-        );
-        UnsignedCall { value: random_amount(&mut self.rng), ..call }
+        let (sender, _) = self.random_sender();
+        let (_, to) = self.random_sender();
+        UnsignedCall::transfer(sender, to, random_amount(&mut self.rng))
     }
 
     fn token_transfer(&mut self) -> anyhow::Result<UnsignedCall> {
         let (sender, payer) = self.random_sender();
         let (token, input) = self.token_payment(payer)?;
-        Ok(new_call(sender, token, input, 70_000))
+        Ok(UnsignedCall::new(sender, token, input, 70_000))
     }
 
     /// Returns a Uniswap swap that buys a token for ether, or sells it.
@@ -222,7 +215,7 @@ impl TrafficGenerator {
             }
         };
         let value = if is_buy { amount } else { U256::ZERO };
-        Ok(UnsignedCall { value, ..new_call(sender, router, input.into(), 220_000) })
+        Ok(UnsignedCall { value, ..UnsignedCall::new(sender, router, input.into(), 220_000) })
     }
 
     /// Returns a token payment from a Safe. Its first owner sends all of its transactions, which
@@ -247,7 +240,7 @@ impl TrafficGenerator {
         }
         let call =
             execTransactionCall { to, data, signatures: signatures.into(), ..Default::default() };
-        Ok(new_call(owners[0], safe.address, call.abi_encode().into(), 160_000))
+        Ok(UnsignedCall::new(owners[0], safe.address, call.abi_encode().into(), 160_000))
     }
 
     /// Returns an ERC-4337 bundle of token payments. An account always uses the same bundler, which
@@ -262,7 +255,7 @@ impl TrafficGenerator {
         }
         let gas_limit = 80_000 + 160_000 * operations.len() as u64;
         let call = handleOpsCall { operations, beneficiary: self.senders[bundler].address() };
-        Ok(new_call(bundler, entry_point, call.abi_encode().into(), gas_limit))
+        Ok(UnsignedCall::new(bundler, entry_point, call.abi_encode().into(), gas_limit))
     }
 
     fn user_operation(
@@ -308,7 +301,7 @@ impl TrafficGenerator {
         }
 
         let input = action.calldata(asset, sender).into();
-        Ok(new_call(action.sender_index, market.pool, input, action.gas_limit))
+        Ok(UnsignedCall::new(action.sender_index, market.pool, input, action.gas_limit))
     }
 }
 
@@ -351,8 +344,4 @@ fn user_operation_hash(operation: &UserOperation, entry_point: Address) -> B256 
         keccak256(&operation.paymasterAndData),
     );
     keccak256((keccak256(fields.abi_encode()), entry_point, U256::from(CHAIN_ID)).abi_encode())
-}
-
-fn new_call(sender_index: usize, to: Address, input: Bytes, gas_limit: u64) -> UnsignedCall {
-    UnsignedCall { sender_index, to: to.into(), value: U256::ZERO, input, gas_limit, phase: None }
 }

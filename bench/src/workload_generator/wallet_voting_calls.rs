@@ -1,7 +1,7 @@
 //! The calls of the wallet and voting workloads (`contracts/Wallet.sol`, `contracts/Voting.sol`).
 
 use super::{UnsignedCall, conflict_patterns::TokenHolderTransfer};
-use crate::workload_file::WorkloadPhase;
+
 use alloy_primitives::{Address, TxKind, U256, aliases::U96, hex};
 use alloy_sol_types::{SolCall, SolValue, sol};
 use clap::ValueEnum;
@@ -59,12 +59,8 @@ impl WorkloadContractVariant {
     /// (holder) its initial wei or votes.
     pub(crate) fn setup_calls(self, address: Address, holders: &[Address]) -> Vec<UnsignedCall> {
         let call = |to, input: Vec<u8>, value, gas_limit| UnsignedCall {
-            sender_index: 0,
-            to,
             value: U256::from(value),
-            input: input.into(),
-            gas_limit,
-            phase: Some(WorkloadPhase::Setup),
+            ..UnsignedCall::setup(to, input.into(), gas_limit)
         };
         let code = match self.contract {
             ConflictWorkloadContract::Wallet => include_str!("../../contracts/Wallet.bin"),
@@ -122,14 +118,7 @@ impl WorkloadContractVariant {
                     transferVoteCall { to, count: U96::from(1) }.abi_encode()
                 }
             };
-            UnsignedCall {
-                sender_index: transfer.from,
-                to: TxKind::Call(address),
-                value: U256::ZERO,
-                input: input.into(),
-                gas_limit: self.call_gas_limit(),
-                phase: None,
-            }
+            UnsignedCall::new(transfer.from, address, input.into(), self.call_gas_limit())
         };
         transfers.iter().enumerate().map(call).collect()
     }
