@@ -11,6 +11,7 @@ use crate::{
     funded_accounts::{self, DEV_ACCOUNT_COUNT},
     genesis::CHAIN_ID,
     local_cluster::RAFT_PORT_OFFSET,
+    node_launcher::LaunchedNode,
     stats::median,
     stdout::BenchOutputFormat,
     workload_file::SignedTx,
@@ -24,9 +25,12 @@ use chain_filler::{
     SyntheticBlockAppender, stored_chain_and_state_bytes,
 };
 use clap::Args;
-use measured_node::{MeasuredNode, MeasuredNodeConfig, TransactionLoadCost};
+use measured_node::{MeasuredNodeConfig, TransactionLoadCost, median_cost};
 use rayon::prelude::*;
-use report::{ChainAgeBenchThreshold, ChainAgeReport};
+use report::{
+    ChainAgeBenchThreshold::{self, AtMost, RatioAtLeast, RatioAtMost},
+    ChainAgeReport,
+};
 use serde_json::{Value, json};
 use std::{
     fs,
@@ -161,103 +165,62 @@ pub(crate) async fn run(
     let mut report = ChainAgeReport::default();
     let age = format!("{} transfers old", args.age);
     let accounts = format!("{} accounts", args.accounts);
-    let mut aged =
-        |description: &str, select_value: &dyn Fn(&ChainAgeMeasurements) -> f64, limit| {
-            report.add_row(
-                format!("{age}: {description}"),
-                Some(select_value(&young)),
-                select_value(&old),
-                limit,
-            );
-        };
+    let mut aged = |description: &str, value: fn(&ChainAgeMeasurements) -> f64, limit| {
+        report.add_row(format!("{age}: {description}"), Some(value(&young)), value(&old), limit);
+    };
     aged(
         "CPU for a transfer, µs",
-        &|measurements| median(measurements.load_costs.iter().map(|cost| cost.cpu_us_per_tx)),
-        ChainAgeBenchThreshold::RatioAtMost(1.2),
+        |chain| median_cost(&chain.load_costs).cpu_us_per_tx,
+        RatioAtMost(1.2),
     );
     aged(
         "bytes written for a transfer",
-        &|measurements| {
-            median(measurements.load_costs.iter().map(|cost| cost.written_bytes_per_tx))
-        },
-        ChainAgeBenchThreshold::RatioAtMost(1.2),
+        |chain| median_cost(&chain.load_costs).written_bytes_per_tx,
+        RatioAtMost(1.2),
     );
-    aged(
-        "a receipt by hash, ms",
-        &|measurements| measurements.receipt_read_ms,
-        ChainAgeBenchThreshold::AtMost(50.0),
-    );
+    aged("a receipt by hash, ms", |chain| chain.receipt_read_ms, AtMost(50.0));
     aged(
         "a page of an account's transactions, ms",
-        &|measurements| measurements.transaction_page_read_ms,
-        ChainAgeBenchThreshold::AtMost(50.0),
+        |chain| chain.transaction_page_read_ms,
+        AtMost(50.0),
     );
-    aged(
-        "a rare log over the whole chain, ms",
-        &|measurements| measurements.rare_log_read_ms,
-        ChainAgeBenchThreshold::AtMost(50.0),
-    );
-    let per_second =
-        |costs: &[TransactionLoadCost]| median(costs.iter().map(|cost| cost.txs_per_second));
-    let mut grown =
-        |description: &str, select_value: &dyn Fn(&StateSizeMeasurements) -> f64, limit| {
-            report.add_row(
-                format!("{accounts}: {description}"),
-                Some(select_value(&small)),
-                select_value(&large),
-                limit,
-            );
-        };
+    aged("a rare log over the whole chain, ms", |chain| chain.rare_log_read_ms, AtMost(50.0));
+
+    let mut grown = |description: &str, value: fn(&StateSizeMeasurements) -> f64, limit| {
+        let what = format!("{accounts}: {description}");
+        report.add_row(what, Some(value(&small)), value(&large), limit);
+    };
     grown(
         "transfers a second in the first load after a start",
-        &|measurements| per_second(&measurements.first_load_costs),
+        |state| median_cost(&state.first_load_costs).txs_per_second,
         ChainAgeBenchThreshold::None,
     );
     grown(
         "transfers a second to new accounts",
-        &|measurements| per_second(&measurements.new_account_load_costs),
-        ChainAgeBenchThreshold::RatioAtLeast(0.8),
+        |state| median_cost(&state.new_account_load_costs).txs_per_second,
+        RatioAtLeast(0.8),
     );
     grown(
         "CPU for a transfer to a new account, µs",
-        &|measurements| {
-            median(measurements.new_account_load_costs.iter().map(|it| it.cpu_us_per_tx))
-        },
+        |state| median_cost(&state.new_account_load_costs).cpu_us_per_tx,
         ChainAgeBenchThreshold::None,
     );
     grown(
         "bytes written for a transfer to a new account",
-        &|measurements| {
-            median(measurements.new_account_load_costs.iter().map(|it| it.written_bytes_per_tx))
-        },
+        |state| median_cost(&state.new_account_load_costs).written_bytes_per_tx,
         ChainAgeBenchThreshold::None,
     );
-    grown(
-        "start after a stop, s",
-        &|measurements| measurements.startup_after_stop_s,
-        ChainAgeBenchThreshold::AtMost(1.0),
-    );
-    grown(
-        "start after kill -9, s",
-        &|measurements| measurements.startup_after_kill_s,
-        ChainAgeBenchThreshold::AtMost(10.0),
-    );
-    grown(
-        "proof 10,000 changed keys back, ms",
-        &|measurements| measurements.proof_ms,
-        ChainAgeBenchThreshold::AtMost(1000.0),
-    );
+    grown("start after a stop, s", |state| state.startup_after_stop_s, AtMost(1.0));
+    grown("start after kill -9, s", |state| state.startup_after_kill_s, AtMost(10.0));
+    grown("proof 10,000 changed keys back, ms", |state| state.proof_ms, AtMost(1000.0));
     grown(
         "a second backup after 1 % more, % of the first",
-        &|measurements| measurements.incremental_backup_percent,
-        ChainAgeBenchThreshold::AtMost(5.0),
+        |state| state.incremental_backup_percent,
+        AtMost(5.0),
     );
     let memory = format!("memory with a busy contract and --trie-memory {}, MiB", args.trie_memory);
-    grown(
-        &memory,
-        &|measurements| measurements.memory_mib,
-        ChainAgeBenchThreshold::AtMost(CONTAINER_MEMORY_MIB),
-    );
+    grown(&memory, |state| state.memory_mib, AtMost(CONTAINER_MEMORY_MIB));
+
     let transfer_bytes = (large.stored_bytes - small.stored_bytes) as f64
         / (args.accounts - args.accounts / 10) as f64;
     let size_checks = [
@@ -265,7 +228,7 @@ pub(crate) async fn run(
         ("disk for an empty block, bytes", empty_bytes, 200.0),
     ]
     .map(|(description, bytes, bytes_max)| {
-        report.add_row(description, None, bytes, ChainAgeBenchThreshold::AtMost(bytes_max))
+        report.add_row(description, None, bytes, AtMost(bytes_max))
     });
 
     if args.memory_limit > 0 {
@@ -318,7 +281,8 @@ impl ChainAgeBenchmark<'_> {
         let mut hashes = Vec::new();
         for block in blocks.clone() {
             let params = json!([U64::from(block), "0x0"]);
-            let tx = node.call("eth_getTransactionByBlockNumberAndIndex", params).await?;
+            let tx: Value =
+                node.client.call("eth_getTransactionByBlockNumberAndIndex", params).await?;
             hashes.push(json!([tx["hash"]]));
         }
         node.stop()?;
@@ -398,7 +362,7 @@ impl ChainAgeBenchmark<'_> {
         &self,
         chain: &mut PrefilledChain,
         grown: &mut StateSizeMeasurements,
-    ) -> anyhow::Result<MeasuredNode> {
+    ) -> anyhow::Result<LaunchedNode> {
         let count = self.args.count;
         let accounts = chain.recipient_count;
         let to_known = self.sign_transfers(chain, count, |number| number % accounts);
@@ -414,7 +378,7 @@ impl ChainAgeBenchmark<'_> {
     async fn measure_operations(
         &self,
         chain: &mut PrefilledChain,
-        mut node: MeasuredNode,
+        mut node: LaunchedNode,
         grown: &mut StateSizeMeasurements,
     ) -> anyhow::Result<()> {
         let mut proof_ms = Vec::new();
@@ -431,12 +395,12 @@ impl ChainAgeBenchmark<'_> {
         grown.proof_ms = median(proof_ms);
         // A proof has flushed the trie's table; the start after the kill must not profit from that.
         node.measure_load(self.sign_transfers_to_new_accounts(chain, self.args.count)).await?;
-        node.kill()?;
+        node.process.kill()?;
         let node = chain.node_config.start().await?;
-        grown.startup_after_kill_s = node.startup_seconds();
+        grown.startup_after_kill_s = node.startup_time.as_secs_f64();
         node.stop()?;
         let mut node = chain.node_config.start().await?;
-        grown.startup_after_stop_s = node.startup_seconds();
+        grown.startup_after_stop_s = node.startup_time.as_secs_f64();
 
         self.format.print_progress(format_args!("  two backups"));
         let first_backup = chain.node_config.save_incremental_backup()?;
@@ -543,7 +507,6 @@ impl ChainAgeBenchmark<'_> {
     }
 }
 
-async fn fetch_head_number(node: &mut MeasuredNode) -> anyhow::Result<u64> {
-    let head = node.call("eth_blockNumber", json!([])).await?;
-    Ok(serde_json::from_value::<U64>(head)?.to())
+async fn fetch_head_number(node: &mut LaunchedNode) -> anyhow::Result<u64> {
+    Ok(node.client.call::<U64>("eth_blockNumber", json!([])).await?.to())
 }

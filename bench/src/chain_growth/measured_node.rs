@@ -4,6 +4,7 @@ use crate::{
     cluster_harness::cgroup::Cgroup,
     local_cluster::{RAFT_PORT_OFFSET, command_in_cgroups},
     node_launcher::{LaunchedNode, NodeLauncher, ReadinessProbe},
+    page_cache::list_files_recursively,
     stats::median,
     workload_file::{SignedTx, SignedWorkload},
     workload_sender::{self, SendWorkloadOptions},
@@ -40,11 +41,6 @@ pub(super) struct MeasuredNodeConfig {
     pub(super) cgroup: Option<Cgroup>,
 }
 
-/// A running node whose resource use is measured.
-pub(super) struct MeasuredNode {
-    running: LaunchedNode,
-}
-
 /// Throughput, CPU time and disk writes of a node while it processes a transaction load.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TransactionLoadCost {
@@ -53,8 +49,17 @@ pub(super) struct TransactionLoadCost {
     pub(super) written_bytes_per_tx: f64,
 }
 
+/// Returns the median of each figure.
+pub(super) fn median_cost(costs: &[TransactionLoadCost]) -> TransactionLoadCost {
+    TransactionLoadCost {
+        txs_per_second: median(costs.iter().map(|cost| cost.txs_per_second)),
+        cpu_us_per_tx: median(costs.iter().map(|cost| cost.cpu_us_per_tx)),
+        written_bytes_per_tx: median(costs.iter().map(|cost| cost.written_bytes_per_tx)),
+    }
+}
+
 impl MeasuredNodeConfig {
-    pub(super) async fn start(&self) -> anyhow::Result<MeasuredNode> {
+    pub(super) async fn start(&self) -> anyhow::Result<LaunchedNode> {
         let [rpc, raft] =
             [0, RAFT_PORT_OFFSET].map(|offset| format!("127.0.0.1:{}", self.port + offset));
         let cgroup_file = self.cgroup.as_ref().map(Cgroup::procs_file);
@@ -65,7 +70,7 @@ impl MeasuredNodeConfig {
             command.args(["--trie-memory", &mib.to_string()]);
         }
         let launcher = NodeLauncher::new(command, self.port).with_probe(STARTUP_PROBE);
-        Ok(MeasuredNode { running: launcher.launch(&self.datadir.with_extension("log")).await? })
+        launcher.launch(&self.datadir.with_extension("log")).await
     }
 
     /// Updates the running node's incremental backup, and returns the size of the new files in
@@ -81,30 +86,14 @@ impl MeasuredNodeConfig {
     }
 }
 
-impl MeasuredNode {
-    /// Returns the time from the start of the process to its first response.
-    pub(super) fn startup_seconds(&self) -> f64 {
-        self.running.startup_time.as_secs_f64()
-    }
-
-    pub(super) fn stop(self) -> anyhow::Result<()> {
-        self.running.stop()
-    }
-
-    pub(super) fn kill(mut self) -> anyhow::Result<()> {
-        self.running.process.kill()
-    }
-
-    pub(super) async fn call(&mut self, method: &str, params: Value) -> anyhow::Result<Value> {
-        self.running.client.call(method, params).await
-    }
-
+/// Measurements of a running node's resource use.
+impl LaunchedNode {
     /// Sends transactions in batches and waits until they are on the node's disk.
     pub(super) async fn measure_load(
         &mut self,
         transactions: Vec<SignedTx>,
     ) -> anyhow::Result<TransactionLoadCost> {
-        let pid = self.running.process.pid();
+        let pid = self.process.pid();
         let count = transactions.len() as f64;
         let resource_usage = || {
             anyhow::Ok((
@@ -120,7 +109,7 @@ impl MeasuredNode {
             sample: Some(10),
             poll_ms: 20,
         };
-        let endpoints = [self.running.client.endpoint().clone()];
+        let endpoints = [self.client.endpoint().clone()];
         let before = resource_usage()?;
         let report = workload_sender::send_workload(
             SignedWorkload::new(transactions)?,
@@ -152,7 +141,7 @@ impl MeasuredNode {
         let mut times = Vec::new();
         for params in calls {
             let started_at = Instant::now();
-            let result = self.call(method, params).await?;
+            let result: Value = self.client.call(method, params).await?;
             times.push(started_at.elapsed().as_secs_f64() * 1e3);
             ensure!(is_expected(&result), "{method} returned an unexpected result: {result}");
         }
@@ -161,20 +150,16 @@ impl MeasuredNode {
 
     /// Returns the node's resident memory without memory-mapped files, in MiB.
     pub(super) fn memory_mib(&self) -> anyhow::Result<f64> {
-        Ok(read_proc_field(self.running.process.pid(), "status", "RssAnon:")? as f64 / 1024.0)
+        Ok(read_proc_field(self.process.pid(), "status", "RssAnon:")? as f64 / 1024.0)
     }
 }
 
 /// Returns the files in a folder and below it, with their sizes.
 fn list_file_sizes(folder: &Path) -> anyhow::Result<BTreeSet<(PathBuf, u64)>> {
     let mut all = BTreeSet::new();
-    for entry in fs::read_dir(folder)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            all.extend(list_file_sizes(&path)?)
-        } else {
-            all.extend([(path.clone(), path.metadata()?.len())])
-        }
+    for path in list_files_recursively(folder)? {
+        let bytes = path.metadata()?.len();
+        all.insert((path, bytes));
     }
     Ok(all)
 }
