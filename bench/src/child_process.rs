@@ -71,8 +71,7 @@ impl ChildProcess {
     /// Sends SIGTERM and waits for the process to exit. Sends SIGKILL after a timeout.
     pub(crate) fn terminate(mut self) -> anyhow::Result<()> {
         let pid = self.child.id().to_string();
-        let status = Command::new("kill").arg(&pid).status()?;
-        ensure!(status.success(), "cannot send SIGTERM to {pid}");
+        self.send_signal("TERM")?;
         // Close stdin, so that a program that waits for end of input does not block on this
         // process.
         drop(self.child.stdin.take());

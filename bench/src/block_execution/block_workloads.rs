@@ -127,7 +127,7 @@ impl BlockWorkloadBuilder {
             ..Default::default()
         };
         let mut builder = Self {
-            spec: osaka_chain_spec()?,
+            spec: ChainSpec::new(&fixture_network_config("Osaka", CHAIN_ID)?)?,
             state: MemoryState::default(),
             head: header.seal_slow(),
             nonces: BTreeMap::new(),
@@ -266,16 +266,11 @@ impl BlockWorkloadBuilder {
     /// Builds a block of value transfers in which each account occurs only once.
     pub(super) fn value_transfer_block(self) -> anyhow::Result<BlockWorkload> {
         self.build_workload("transfer", |builder| {
-            let mut pay = |n| {
-                builder.call_tx(
-                    user_address(n),
-                    user_address(TRANSFERS_PER_BLOCK + n),
-                    Bytes::new(),
-                    21_000,
-                    1,
-                )
+            let pay = |n| {
+                let to = user_address(TRANSFERS_PER_BLOCK + n);
+                builder.build_tx(user_address(n), to, Bytes::new(), 21_000, 1)
             };
-            (0..TRANSFERS_PER_BLOCK).map(&mut pay).collect()
+            (0..TRANSFERS_PER_BLOCK).map(pay).collect()
         })
     }
 
@@ -306,7 +301,7 @@ impl BlockWorkloadBuilder {
         self.build_workload("ecrecover", |builder| {
             let call = |(n, SignedHash { hash, recovery_id, r, s })| {
                 let input = (hash, U256::from(27 + recovery_id), r, s).abi_encode().into();
-                builder.call_tx(user_address(n), Address::with_last_byte(1), input, 100_000, 0)
+                builder.build_tx(user_address(n), Address::with_last_byte(1), input, 100_000, 0)
             };
             (0..).zip(signed).map(call).collect()
         })
@@ -371,22 +366,11 @@ impl BlockWorkloadBuilder {
         to: Address,
         call: impl SolCall,
     ) -> Transaction {
-        self.call_tx(sender, to, call.abi_encode().into(), 1_000_000, 0)
+        self.build_tx(sender, to, call.abi_encode().into(), 1_000_000, 0)
     }
 
     fn creation_tx(&mut self, sender: Address, input: Bytes) -> Transaction {
         self.build_tx(sender, TxKind::Create, input, TX_GAS_LIMIT_MAX, 0)
-    }
-
-    fn call_tx(
-        &mut self,
-        sender: Address,
-        to: Address,
-        input: Bytes,
-        gas_limit: u64,
-        wei: u64,
-    ) -> Transaction {
-        self.build_tx(sender, TxKind::Call(to), input, gas_limit, wei)
     }
 
     /// Returns the sender's next transaction. It has a dummy signature, because the benchmark never
@@ -394,7 +378,7 @@ impl BlockWorkloadBuilder {
     fn build_tx(
         &mut self,
         sender: Address,
-        to: TxKind,
+        to: impl Into<TxKind>,
         input: Bytes,
         gas_limit: u64,
         wei: u64,
@@ -406,7 +390,7 @@ impl BlockWorkloadBuilder {
             gas_limit,
             max_fee_per_gas: 10 * GWEI,
             max_priority_fee_per_gas: GWEI,
-            to,
+            to: to.into(),
             value: U256::from(wei),
             input,
             ..Default::default()
@@ -415,9 +399,4 @@ impl BlockWorkloadBuilder {
         let signed = tx.into_signed(Signature::test_signature());
         Arc::new(Recovered::new_unchecked(signed.into(), sender))
     }
-}
-
-/// Returns a chain spec with Osaka active from genesis.
-fn osaka_chain_spec() -> anyhow::Result<ChainSpec> {
-    Ok(ChainSpec::new(&fixture_network_config("Osaka", CHAIN_ID)?)?)
 }

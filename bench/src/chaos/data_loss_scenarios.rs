@@ -208,7 +208,7 @@ impl<'a> DataLossScenarios<'a> {
 
     /// Returns the number of state transfers of each of these members.
     fn count_transfers(&self, ids: &[u64]) -> anyhow::Result<Vec<usize>> {
-        ids.iter().map(|id| self.count_in_logs(&[*id], "snapshot installed")).collect()
+        ids.iter().map(|id| self.count_in_log(*id, "snapshot installed")).collect()
     }
 
     /// Loses acknowledged transactions by restoring outdated data directories. A bare majority
@@ -259,7 +259,7 @@ impl<'a> DataLossScenarios<'a> {
         self.observe_cluster().await?;
         let abandoned_before: Vec<usize> = up_to_date
             .iter()
-            .map(|id| self.count_in_logs(&[*id], CHAIN_ABANDONED_LOG_TEXT))
+            .map(|id| self.count_in_log(*id, CHAIN_ABANDONED_LOG_TEXT))
             .collect::<anyhow::Result<_>>()?;
         up_to_date.iter().try_for_each(|id| self.injector.cluster.start_member(*id))?;
         self.wait_until_settled().await?;
@@ -279,8 +279,7 @@ impl<'a> DataLossScenarios<'a> {
         }
         let mut saved = BTreeSet::new();
         for (id, abandoned_before) in up_to_date.iter().zip(abandoned_before) {
-            let abandoned =
-                self.count_in_logs(&[*id], CHAIN_ABANDONED_LOG_TEXT)? - abandoned_before;
+            let abandoned = self.count_in_log(*id, CHAIN_ABANDONED_LOG_TEXT)? - abandoned_before;
             self.report.rightly_abandoned += abandoned;
             let path =
                 if abandoned > 0 { RejoinPath::Quarantine } else { RejoinPath::StateTransfer };
@@ -343,22 +342,22 @@ impl<'a> DataLossScenarios<'a> {
     /// Starts a faulty member, which is allowed to exit, and observes the cluster while it runs.
     /// Returns whether it has exited.
     async fn observe_with_faulty_member(&mut self, id: u64) -> anyhow::Result<bool> {
-        let panics_before = self.count_in_logs(&[id], PANIC_LOG_TEXT)?;
-        let abandoned = self.count_in_logs(&[id], CHAIN_ABANDONED_LOG_TEXT)?;
+        let panics_before = self.count_in_log(id, PANIC_LOG_TEXT)?;
+        let abandoned = self.count_in_log(id, CHAIN_ABANDONED_LOG_TEXT)?;
         let audit_findings = self.count_audit_findings(id)?;
         let mut process = self.injector.cluster.start_unsupervised(id)?;
         self.observe_cluster().await?;
         let has_exited = process.ensure_running().is_err();
         drop(process);
-        self.report.excused_panics += self.count_in_logs(&[id], PANIC_LOG_TEXT)? - panics_before;
+        self.report.excused_panics += self.count_in_log(id, PANIC_LOG_TEXT)? - panics_before;
         self.report.rightly_abandoned +=
-            self.count_in_logs(&[id], CHAIN_ABANDONED_LOG_TEXT)? - abandoned;
+            self.count_in_log(id, CHAIN_ABANDONED_LOG_TEXT)? - abandoned;
         self.report.excused_audit_findings += self.count_audit_findings(id)? - audit_findings;
         Ok(has_exited)
     }
 
     fn count_audit_findings(&self, id: u64) -> anyhow::Result<usize> {
-        AUDIT_FINDING_LOG_TEXTS.iter().map(|text| self.count_in_logs(&[id], text)).sum()
+        AUDIT_FINDING_LOG_TEXTS.iter().map(|text| self.count_in_log(id, text)).sum()
     }
 
     /// Checks repeatedly that the ready members agree on their blocks, and then waits for a new
@@ -472,10 +471,10 @@ impl<'a> DataLossScenarios<'a> {
         tokio::time::timeout(CALL_TIMEOUT, client.call(method, params)).await?
     }
 
-    /// Counts the occurrences of a text in the log files of the given members.
-    fn count_in_logs(&self, ids: &[u64], text: &str) -> anyhow::Result<usize> {
-        let logs = ids.iter().map(|id| fs::read(self.injector.dir.join(format!("node{id}.log"))));
-        logs.map(|log| Ok(String::from_utf8_lossy(&log?).matches(text).count())).sum()
+    /// Counts the occurrences of a text in a member's log file.
+    fn count_in_log(&self, id: u64, text: &str) -> anyhow::Result<usize> {
+        let log = fs::read(self.injector.dir.join(format!("node{id}.log")))?;
+        Ok(String::from_utf8_lossy(&log).matches(text).count())
     }
 
     fn outdated_datadir(&self, id: u64) -> PathBuf {
