@@ -5,15 +5,9 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 /// Stores Raft's first fatal error and wakes the tasks that wait for one.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct FatalErrorSlot {
     first_error: Arc<watch::Sender<Option<Arc<RaftError>>>>,
-}
-
-impl Default for FatalErrorSlot {
-    fn default() -> Self {
-        Self { first_error: Arc::new(watch::Sender::new(None)) }
-    }
 }
 
 impl FatalErrorSlot {

@@ -143,6 +143,7 @@ pub(super) async fn initiate_handshake(
     plane: PeerTrafficClass,
 ) -> Result<NodeId, PeerHandshakeError> {
     stream
+        .socket
         .write_all(&HandshakeHello::new(local_identity, plane as u8, VERDICT_ACCEPTED).encode())
         .await?;
     let peer_hello = read_hello(stream).await?;
@@ -178,7 +179,10 @@ pub(super) async fn accept_handshake(
                 .ok_or(HandshakeRejection::UnknownPlane { got: peer_hello.plane })
         });
     let code = verdict.as_ref().err().map_or(VERDICT_ACCEPTED, HandshakeRejection::verdict_code);
-    stream.write_all(&HandshakeHello::new(local_identity, peer_hello.plane, code).encode()).await?;
+    stream
+        .socket
+        .write_all(&HandshakeHello::new(local_identity, peer_hello.plane, code).encode())
+        .await?;
     match verdict {
         Ok(plane) => Ok((peer_hello.identity.node_id, plane)),
         Err(rejection) => Err(PeerHandshakeError::Rejected(rejection)),
@@ -189,11 +193,11 @@ pub(super) async fn accept_handshake(
 /// reported as such.
 async fn read_hello(stream: &mut MaybeTlsStream) -> Result<HandshakeHello, PeerHandshakeError> {
     let mut bytes = [0; HELLO_BYTES];
-    stream.read_exact(&mut bytes[..8]).await?;
+    stream.socket.read_exact(&mut bytes[..8]).await?;
     let magic: [u8; 8] = bytes[..8].try_into().expect("eight bytes of a longer array");
     if magic != HELLO_MAGIC {
         return Err(PeerHandshakeError::Rejected(HandshakeRejection::InvalidMagic { got: magic }));
     }
-    stream.read_exact(&mut bytes[8..]).await?;
+    stream.socket.read_exact(&mut bytes[8..]).await?;
     Ok(HandshakeHello::decode(&bytes))
 }

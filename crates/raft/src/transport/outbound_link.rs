@@ -172,7 +172,7 @@ impl OutboundLinkTask {
             requests: BTreeMap::new(),
             last_response_at: Instant::now(),
         });
-        let (read, write) = split(stream);
+        let (read, write) = split(stream.socket);
         let ended = tokio::select! {
             biased;
             result = self.read_responses(read, &pending) => result,

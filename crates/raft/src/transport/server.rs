@@ -244,7 +244,7 @@ impl PeerTransportServer {
         peer: NodeId,
         plane: PeerTrafficClass,
     ) -> io::Result<()> {
-        let (read, write) = split(stream);
+        let (read, write) = split(stream.socket);
         let (responses, queue) = mpsc::channel(RESPONSE_QUEUE_LEN_MAX);
         tokio::select! {
             biased;

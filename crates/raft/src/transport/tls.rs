@@ -15,20 +15,13 @@ use crate::{
     telemetry,
 };
 use blockraft_primitives::{NodeId, node_number_from_raft_id};
-use std::{
-    io,
-    net::SocketAddr,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
-    time::Duration,
-};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, ReadBuf, copy, sink};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use tokio::io::{AsyncWriteExt, BufReader, copy, sink};
 use tokio_rustls::{
     TlsAcceptor, TlsConnector, TlsStream,
     rustls::pki_types::{ServerName, UnixTime},
 };
-use tokio_util::task::TaskTracker;
+use tokio_util::{either::Either, task::TaskTracker};
 
 /// The size of the read buffer of a TLS connection.
 const TLS_READ_BUFFER_BYTES: usize = 64 * 1024;
@@ -98,17 +91,17 @@ impl TransportSecurity {
     ) -> Result<MaybeTlsStream, PeerHandshakeError> {
         let stream = connect_tcp(address).await?;
         let Some(tls) = &self.0 else {
-            return Ok(MaybeTlsStream::Plain { stream, is_allowed: true });
+            return Ok(MaybeTlsStream::plain(stream, true));
         };
         // The name is verified after the hello, which identifies the peer.
         let name = ServerName::try_from("member").expect("a host's name");
         let connector = TlsConnector::from(Arc::clone(&tls.credentials().client_config));
         match connector.connect(name, with_read_buffer(stream)).await {
-            Ok(stream) => Ok(MaybeTlsStream::Tls(Box::new(stream.into()))),
+            Ok(stream) => Ok(MaybeTlsStream::tls(stream.into())),
             // A member without certificates closes the connection when TLS begins, so retry in
             // plaintext.
             Err(error) if is_connection_closed(&error) && tls.options.allows_plaintext => {
-                Ok(MaybeTlsStream::Plain { stream: connect_tcp(address).await?, is_allowed: true })
+                Ok(MaybeTlsStream::plain(connect_tcp(address).await?, true))
             }
             Err(error) if is_connection_closed(&error) => {
                 Err(PeerHandshakeError::Io(io::Error::new(
@@ -126,15 +119,15 @@ impl TransportSecurity {
     ) -> Result<MaybeTlsStream, PeerHandshakeError> {
         configure_peer_socket(&stream)?;
         let Some(tls) = &self.0 else {
-            return Ok(MaybeTlsStream::Plain { stream, is_allowed: true });
+            return Ok(MaybeTlsStream::plain(stream, true));
         };
         let mut first = [0];
         if stream.peek(&mut first).await? == 1 && first != [TLS_HANDSHAKE_RECORD_TYPE] {
-            return Ok(MaybeTlsStream::Plain { stream, is_allowed: tls.options.allows_plaintext });
+            return Ok(MaybeTlsStream::plain(stream, tls.options.allows_plaintext));
         }
         let acceptor = TlsAcceptor::from(Arc::clone(&tls.credentials().server_config));
         match acceptor.accept(with_read_buffer(stream)).into_fallible().await {
-            Ok(stream) => Ok(MaybeTlsStream::Tls(Box::new(stream.into()))),
+            Ok(stream) => Ok(MaybeTlsStream::tls(stream.into())),
             Err((error, mut stream)) => {
                 // Closing with unread input would reset the connection, and the peer would lose the
                 // alert.
@@ -173,22 +166,27 @@ fn is_connection_closed(error: &io::Error) -> bool {
 
 /// A plaintext or TLS connection between members, which carries the handshake and frames.
 #[derive(Debug)]
-pub(super) enum MaybeTlsStream {
-    Plain {
-        stream: TcpStream,
-        /// Whether this member accepts peers without a certificate.
-        is_allowed: bool,
-    },
-    Tls(Box<TlsStream<BufReader<TcpStream>>>),
+pub(super) struct MaybeTlsStream {
+    pub(super) socket: Either<TcpStream, Box<TlsStream<BufReader<TcpStream>>>>,
+    /// Whether this member accepts the peer without a certificate.
+    allows_plaintext: bool,
 }
 
 impl MaybeTlsStream {
+    fn plain(stream: TcpStream, allows_plaintext: bool) -> Self {
+        Self { socket: Either::Left(stream), allows_plaintext }
+    }
+
+    fn tls(stream: TlsStream<BufReader<TcpStream>>) -> Self {
+        Self { socket: Either::Right(Box::new(stream)), allows_plaintext: false }
+    }
+
     /// Verifies that the peer's certificate was issued for `member`, unless plaintext is allowed.
     pub(super) fn verify_peer_identity(&self, member: NodeId) -> Result<(), HandshakeRejection> {
-        let stream = match self {
-            Self::Plain { is_allowed: true, .. } => return Ok(()),
-            Self::Plain { .. } => return Err(HandshakeRejection::NoCertificate),
-            Self::Tls(stream) => stream,
+        let stream = match &self.socket {
+            Either::Left(_) if self.allows_plaintext => return Ok(()),
+            Either::Left(_) => return Err(HandshakeRejection::NoCertificate),
+            Either::Right(stream) => stream,
         };
         let number = node_number_from_raft_id(member);
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
@@ -198,46 +196,6 @@ impl MaybeTlsStream {
             Err(HandshakeRejection::CertificateNameMismatch {
                 name: member_certificate_name(number),
             })
-        }
-    }
-}
-
-impl AsyncRead for MaybeTlsStream {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain { stream, .. } => Pin::new(stream).poll_read(cx, buf),
-            Self::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
-        }
-    }
-}
-
-impl AsyncWrite for MaybeTlsStream {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Plain { stream, .. } => Pin::new(stream).poll_write(cx, buf),
-            Self::Tls(stream) => Pin::new(stream).poll_write(cx, buf),
-        }
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain { stream, .. } => Pin::new(stream).poll_flush(cx),
-            Self::Tls(stream) => Pin::new(stream).poll_flush(cx),
-        }
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain { stream, .. } => Pin::new(stream).poll_shutdown(cx),
-            Self::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
         }
     }
 }
