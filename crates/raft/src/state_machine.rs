@@ -28,7 +28,7 @@ use openraft::{
     storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine},
 };
 use std::{
-    fmt, io,
+    io,
     ops::{ControlFlow, Range},
     sync::Arc,
 };
@@ -45,12 +45,6 @@ pub(crate) struct StateMachineAdapter {
     log_holds: Arc<LogRetentionHolds>,
     fatal_error: FatalErrorSlot,
     spawner: TaskSpawner,
-}
-
-impl fmt::Debug for StateMachineAdapter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StateMachineAdapter").finish_non_exhaustive()
-    }
 }
 
 enum StateMachineJob {

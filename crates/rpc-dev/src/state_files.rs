@@ -9,13 +9,12 @@ use super::{
 use blockraft_rpc::extension::RpcApi;
 use futures::future::BoxFuture;
 use std::{
-    fmt,
     io::{self, Write},
     sync::Arc,
 };
 
 /// A handle that saves and loads the state of a development chain in anvil's format.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct StateDumpHandle(Arc<RpcApi>);
 
 impl StateDumpHandle {
@@ -47,11 +46,5 @@ impl StateDumpHandle {
                 .await
                 .map_err(io::Error::other)
         })
-    }
-}
-
-impl fmt::Debug for StateDumpHandle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StateDumpHandle").finish_non_exhaustive()
     }
 }

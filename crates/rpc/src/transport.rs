@@ -40,7 +40,7 @@ use http::{HeaderValue, Method};
 use http_middleware::{
     HEAD_BLOCK_HEADER, HttpAccessMiddleware, RAFT_ROLE_HEADER, RAFT_TERM_HEADER,
 };
-use std::{collections::BTreeSet, fmt, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{net::TcpListener, sync::Notify, time::Instant};
 use tokio_runtime_selection::TokioRuntimeSelector;
 use tokio_util::task::TaskTracker;
@@ -309,17 +309,12 @@ impl Drop for RpcPortHandle {
 }
 
 /// A handle to a running RPC server. Dropping it stops the server.
+#[derive(Debug)]
 pub struct RpcServerHandle {
     api: Arc<RpcApi>,
     drain_state: Arc<DrainState>,
     public: RpcPortHandle,
     engine: Option<RpcPortHandle>,
-}
-
-impl fmt::Debug for RpcServerHandle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RpcServerHandle").field("public", &self.public).finish_non_exhaustive()
-    }
 }
 
 impl RpcServerHandle {

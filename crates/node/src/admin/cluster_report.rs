@@ -30,7 +30,6 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, VecDeque},
-    fmt,
     sync::Arc,
     time::Duration,
 };
@@ -165,12 +164,6 @@ impl ClusterReportCache {
 
 /// A member's id, with its response and the round-trip time.
 type TimedReportResponse = (NodeId, Result<(NodeReportResponse, Duration), PeerRequestError>);
-
-impl fmt::Debug for ClusterReporter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClusterReporter").finish_non_exhaustive()
-    }
-}
 
 impl ClusterReporter {
     /// Returns a current status report on the cluster.

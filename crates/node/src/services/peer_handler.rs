@@ -30,10 +30,7 @@ use blockraft_replica::{PeerRequest, PeerResponse};
 use blockraft_txpool::TxBatchRefusal;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
-use std::{
-    fmt,
-    sync::{Arc, OnceLock},
-};
+use std::sync::{Arc, OnceLock};
 use tokio::{sync::watch, task::spawn_blocking};
 
 /// Responds to a JSON-RPC request that another member has forwarded for its client. Returns `None`
@@ -43,12 +40,6 @@ pub type ForwardedCallHandler =
 
 /// The transport's handler for all non-Raft requests.
 pub(super) struct PeerRequestRouter(pub(super) Arc<PeerServices>);
-
-impl fmt::Debug for PeerRequestRouter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PeerRequestRouter").finish_non_exhaustive()
-    }
-}
 
 /// The services that respond to other members.
 pub(super) struct PeerServices {

@@ -22,7 +22,6 @@ use futures::{Stream, stream};
 use openraft::{OptionalSend, storage::RaftLogReader};
 use parking_lot::Mutex;
 use std::{
-    fmt,
     fmt::Debug,
     io,
     ops::{Bound, Range, RangeBounds},
@@ -37,12 +36,6 @@ pub(crate) struct LogReader {
     /// The commit hint, which the state machine saves for the entries that it has read.
     pub(crate) commit_hint: Arc<CommitHintWriter>,
     spawner: TaskSpawner,
-}
-
-impl fmt::Debug for LogReader {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LogReader").finish_non_exhaustive()
-    }
 }
 
 impl LogReader {

@@ -22,7 +22,7 @@ use openraft::{
     storage::{IOFlushed, LogState, RaftLogStorage},
 };
 use parking_lot::Mutex;
-use std::{fmt, io, sync::Arc};
+use std::{io, sync::Arc};
 use tokio::sync::{mpsc, oneshot};
 
 /// The maximum size of an append that Raft's core may write on its own task. See
@@ -46,12 +46,6 @@ pub(crate) struct LogStore {
     unsaved_committed: Option<LogId>,
     /// This member's id, and the source of its first entries as a leader.
     first_entry_source: Option<(NodeId, Arc<dyn RaftApplication>)>,
-}
-
-impl fmt::Debug for LogStore {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LogStore").finish_non_exhaustive()
-    }
 }
 
 impl LogStore {

@@ -7,22 +7,13 @@ use crate::{
 };
 use futures::future::BoxFuture;
 use jsonrpsee::types::Request;
-use std::{
-    fmt,
-    sync::{Arc, Weak},
-};
+use std::sync::{Arc, Weak};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Serves the RPC calls that other members forward to this one. It holds weak references, so it
 /// does not keep the server alive.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct ForwardedRpcHandler(Weak<RpcDispatcher>, Weak<ReplicatedEthFilters>);
-
-impl fmt::Debug for ForwardedRpcHandler {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ForwardedRpcHandler").finish_non_exhaustive()
-    }
-}
 
 impl ForwardedRpcHandler {
     pub(crate) fn new(

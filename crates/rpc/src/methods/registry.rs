@@ -134,7 +134,7 @@ impl From<RpcMethodProperties> for RpcMethodDeclarationSource {
 }
 
 /// The node services that RPC methods use, looked up by Rust type.
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct RpcMethodDependencies(Extensions);
 
 impl RpcMethodDependencies {
@@ -185,16 +185,10 @@ impl RpcMethodTable {
 }
 
 /// The RPC methods that a port serves, and the node services that they use.
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct MethodRegistry {
     pub(crate) methods: RpcMethodTable,
     services: RpcMethodDependencies,
-}
-
-impl fmt::Debug for MethodRegistry {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MethodRegistry").finish_non_exhaustive()
-    }
 }
 
 /// A type-erased synchronous RPC method, which decodes its parameters and encodes its result.

@@ -24,7 +24,6 @@ use crate::{
 use alloy_primitives::B256;
 use blockraft_primitives::{ClusterGenesis, DecompressingReader, GenesisError, GenesisWorkspace};
 use std::{
-    fmt,
     fs::File,
     io::{self, BufRead, BufReader, Cursor, Read, Write},
     path::{Path, PathBuf},
@@ -381,12 +380,6 @@ impl BackupFileReader {
         read.map_err(|error| unreadable_backup_error(&self.path, error))?;
         self.digest.update(&bytes);
         Ok(bytes)
-    }
-}
-
-impl fmt::Debug for BackupFileReader {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BackupFileReader").field("path", &self.path).finish_non_exhaustive()
     }
 }
 

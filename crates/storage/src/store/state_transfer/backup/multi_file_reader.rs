@@ -10,7 +10,6 @@ use blockraft_primitives::ClusterGenesis;
 use std::path::Path;
 
 /// Reads the records of a backup in order, across all of its files.
-#[derive(Debug)]
 pub(crate) struct BackupPartSequence {
     pub(crate) plan: StateTransferPlan,
     pub(super) genesis: Option<ClusterGenesis>,
