@@ -1,5 +1,6 @@
 //! Identifiers of members and transactions, positions in the Raft log, and monotonic time.
 
+use alloy_rlp::{RlpDecodableWrapper, RlpEncodableWrapper};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -32,7 +33,19 @@ pub const fn node_number_from_raft_id(id: NodeId) -> u64 {
 /// The cluster-wide sequence number that a transaction gets when it enters the pool, starting at 0.
 /// It is the same on every node, because it is assigned when a log entry is applied.
 #[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Default,
+    Serialize,
+    Deserialize,
+    RlpEncodableWrapper,
+    RlpDecodableWrapper,
 )]
 pub struct PoolAdmissionId(pub u64);
 

@@ -369,21 +369,6 @@ fn encode_rlp_entry(tag: LogEntryTag, payload: &impl Encodable) -> Bytes {
     out.into()
 }
 
-impl Encodable for PoolAdmissionId {
-    fn encode(&self, out: &mut dyn alloy_rlp::BufMut) {
-        self.0.encode(out);
-    }
-    fn length(&self) -> usize {
-        self.0.length()
-    }
-}
-
-impl Decodable for PoolAdmissionId {
-    fn decode(buf: &mut &[u8]) -> alloy_rlp::Result<Self> {
-        u64::decode(buf).map(Self)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,7 +5,7 @@ use alloy_primitives::{
     Address, B256, Bytes, U256, keccak256,
     map::{AddressMap, B256Map, HashMap, U256Map},
 };
-use std::sync::Arc;
+use std::{ops::Deref, sync::Arc};
 
 /// A failure to read the state. It is never an EVM outcome.
 #[derive(Debug, thiserror::Error)]
@@ -76,28 +76,8 @@ pub fn read_uncached_accounts(
     Ok(known.into_iter().map(account).collect())
 }
 
-impl<T: StateReader + ?Sized> StateReader for Arc<T> {
-    fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
-        (**self).account(address)
-    }
-    fn accounts(&self, addresses: &[Address]) -> Result<Vec<Option<Account>>, StateReadError> {
-        (**self).accounts(addresses)
-    }
-    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
-        (**self).storage(address, slot)
-    }
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        (**self).has_storage(address)
-    }
-    fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
-        (**self).code(code_hash)
-    }
-    fn block_hash(&self, number: u64) -> Result<B256, StateReadError> {
-        (**self).block_hash(number)
-    }
-}
-
-impl<T: StateReader + ?Sized> StateReader for &T {
+/// A reference or a smart pointer reads the state that it points to.
+impl<P: Deref<Target: StateReader> + Send + Sync> StateReader for P {
     fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         (**self).account(address)
     }
