@@ -26,15 +26,12 @@ use crate::{
 use alloy_consensus::{Eip658Value, Header, Transaction as _, TxEnvelope};
 use alloy_eips::{eip4895::Withdrawal, eip7685::Requests, eip7928::BlockAccessList};
 use alloy_evm::{EthEvm, Evm, EvmEnv, ToTxEnv, block::BlockExecutionError};
-use alloy_primitives::{B256, Log};
+use alloy_primitives::B256;
 use blockraft_primitives::{ChainSpec, Receipt, StateDiff, StateReader, Transaction};
 use blockraft_validation::ReceiptsRootPrefix;
 use database::SerialRunnerDatabase;
 use revm::{
-    DatabaseCommit, ExecuteEvm,
-    context::ContextTr,
-    context_interface::result::{EVMError, ResultAndState},
-    primitives::hardfork::SpecId,
+    DatabaseCommit, ExecuteEvm, context::ContextTr, context_interface::result::EVMError,
     state::EvmState,
 };
 use std::{
@@ -101,15 +98,6 @@ struct SerialBlockProgress {
     blob_gas_used: u64,
 }
 
-/// The receipt data of an executed transaction, and its uncommitted state changes.
-struct TxResultAndState {
-    success: bool,
-    gas_used: GasUsed,
-    logs: Vec<Log>,
-    /// revm's post-transaction state of the accounts that it loaded.
-    state: EvmState,
-}
-
 /// The result of a block, before its header is checked or written.
 #[derive(Debug)]
 pub(crate) struct BlockExecutionOutput {
@@ -124,14 +112,6 @@ pub(crate) struct BlockExecutionOutput {
     /// The block access list; `None` before Amsterdam. It is encoded and hashed later, in parallel
     /// with the roots.
     pub(crate) access_list: Option<BlockAccessListBuilder>,
-}
-
-impl TxResultAndState {
-    fn new(executed: ResultAndState, hardfork: SpecId) -> Self {
-        let ResultAndState { result, state } = executed;
-        let gas_used = GasUsed::from_result_gas(result.gas(), hardfork);
-        Self { success: result.is_success(), gas_used, logs: result.into_logs(), state }
-    }
 }
 
 impl EvmFastPathParams {
@@ -311,13 +291,13 @@ impl<'a> SerialBlockRunner<'a> {
 
     /// Runs a transaction without committing it. A value transfer on the fast path is the
     /// exception: it is committed at once and returns no accounts.
-    fn transact(&mut self, tx: &Transaction) -> Result<TxResultAndState, EVMError<DatabaseError>> {
+    fn transact(&mut self, tx: &Transaction) -> Result<EvmTxResult, EVMError<DatabaseError>> {
         let result = self.transact_by_revm_rules(tx);
         if result.as_ref().is_err_and(is_fee_overflow)
             && let Some(transfer) = OversizedFeeTransfer::from_rejected(&mut self.evm.ctx)?
         {
             let executed = transfer.execute(|tx| self.evm.transact(tx))?;
-            return Ok(TxResultAndState::new(executed, self.evm.ctx.cfg.spec));
+            return Ok(EvmTxResult::new(executed, self.evm.ctx.cfg.spec));
         }
         result
     }
@@ -325,27 +305,20 @@ impl<'a> SerialBlockRunner<'a> {
     fn transact_by_revm_rules(
         &mut self,
         tx: &Transaction,
-    ) -> Result<TxResultAndState, EVMError<DatabaseError>> {
+    ) -> Result<EvmTxResult, EVMError<DatabaseError>> {
         let Some(EvmFastPathParams { transfer_rules, calldata_prices }) = &self.fast_paths else {
             let executed = self.evm.transact(tx.as_ref().to_tx_env())?;
-            return Ok(TxResultAndState::new(executed, self.evm.ctx.cfg.spec));
+            return Ok(EvmTxResult::new(executed, self.evm.ctx.cfg.spec));
         };
         if let Some(logs) = self.evm.ctx.db_mut().try_value_transfer(transfer_rules, tx)? {
             let gas_used = GasUsed::before_amsterdam(VALUE_TRANSFER_GAS);
-            return Ok(TxResultAndState {
-                success: true,
-                gas_used,
-                logs,
-                state: EvmState::default(),
-            });
+            return Ok(EvmTxResult { success: true, gas_used, logs, state: EvmState::default() });
         }
-        let result = handler::transact(&mut self.evm, tx, calldata_prices, TipPaymentMode::ByEvm)?;
-        let EvmTxResult { success, gas_used, logs, state } = result;
-        Ok(TxResultAndState { success, gas_used, logs, state })
+        handler::transact(&mut self.evm, tx, calldata_prices, TipPaymentMode::ByEvm)
     }
 
-    fn commit_transaction(&mut self, tx: &TxEnvelope, effects: TxResultAndState) {
-        let TxResultAndState { success, gas_used, logs, mut state } = effects;
+    fn commit_transaction(&mut self, tx: &TxEnvelope, effects: EvmTxResult) {
+        let EvmTxResult { success, gas_used, logs, mut state } = effects;
         self.progress.gas.used += gas_used;
         self.progress.blob_gas_used += tx.blob_gas_used().unwrap_or_default();
         self.progress.receipts.push(Receipt {

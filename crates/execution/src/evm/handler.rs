@@ -21,7 +21,7 @@ use revm::{
         LocalContextTr,
         cfg::GasParams,
         context::take_error,
-        result::{EVMError, HaltReason},
+        result::{EVMError, HaltReason, ResultAndState},
     },
     handler::{
         EthFrame, EvmTr, FrameResult, Handler, MainnetHandler, instructions::EthInstructions,
@@ -89,6 +89,15 @@ pub(crate) struct EvmTxResult {
     pub(crate) logs: Vec<Log>,
     /// revm's post-transaction state of the accounts that the transaction loaded.
     pub(crate) state: EvmState,
+}
+
+impl EvmTxResult {
+    /// Converts the result of revm's own handler.
+    pub(crate) fn new(executed: ResultAndState, hardfork: SpecId) -> Self {
+        let ResultAndState { result, state } = executed;
+        let gas_used = GasUsed::from_result_gas(result.gas(), hardfork);
+        Self { success: result.is_success(), gas_used, logs: result.into_logs(), state }
+    }
 }
 
 /// How a transaction's priority fee is credited to the fee recipient.
