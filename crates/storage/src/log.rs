@@ -286,11 +286,7 @@ impl RaftLog {
         metadata.first_file = first_retained
             .map_or_else(|| writer.appender.file_number(), |first| first.position.file_number);
         metadata.purged = Some((index, Bytes::copy_from_slice(purged)));
-        self.inner.write_frame(
-            &mut writer,
-            RaftLogFrame { marks: metadata, ..RaftLogFrame::default() },
-            &[],
-        )?;
+        self.inner.write_metadata(&mut writer, metadata)?;
         self.finish_snapshot_install(index)
     }
 
@@ -317,11 +313,7 @@ impl RaftLog {
             vote: Some(Bytes::copy_from_slice(vote)),
             ..self.inner.next_metadata()
         };
-        self.inner.write_frame(
-            &mut writer,
-            RaftLogFrame { marks: metadata, ..RaftLogFrame::default() },
-            &[],
-        )
+        self.inner.write_metadata(&mut writer, metadata)
     }
 
     /// Returns the encoded Raft vote that was last stored.
@@ -346,11 +338,7 @@ impl RaftLog {
     pub fn save_catch_up_index(&self, index: u64) -> Result<(), StorageError> {
         let mut writer = self.inner.writer.lock();
         let metadata = RaftLogMetadata { needed: Some(index), ..self.inner.next_metadata() };
-        self.inner.write_frame(
-            &mut writer,
-            RaftLogFrame { marks: metadata, ..RaftLogFrame::default() },
-            &[],
-        )
+        self.inner.write_metadata(&mut writer, metadata)
     }
 
     /// Returns the index stored by [`Self::save_catch_up_index`].
@@ -364,6 +352,15 @@ impl RaftLogInner {
     fn next_metadata(&self) -> RaftLogMetadata {
         let committed = self.committed.lock().clone();
         RaftLogMetadata { committed, ..self.index.read().metadata.clone() }
+    }
+
+    /// Writes a frame that changes no entry.
+    fn write_metadata(
+        &self,
+        writer: &mut RaftLogWriteState,
+        marks: RaftLogMetadata,
+    ) -> Result<(), StorageError> {
+        self.write_frame(writer, RaftLogFrame { marks, ..RaftLogFrame::default() }, &[])
     }
 
     fn write_frame(
