@@ -134,16 +134,6 @@ pub enum LocalExecutionReason {
 }
 
 impl LocalExecutionReason {
-    /// Every reason for local execution.
-    pub const ALL: [Self; 6] = [
-        Self::DistributionOff,
-        Self::NoPeerAvailable,
-        Self::TooLittleWork,
-        Self::NoSpeedup,
-        Self::NotLeader,
-        Self::AllPartitionsLocal,
-    ];
-
     /// Returns the reason's metric label.
     pub const fn name(self) -> &'static str {
         match self {

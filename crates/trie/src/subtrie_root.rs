@@ -25,11 +25,6 @@ impl SubtrieRoot {
     pub const fn prefix(&self) -> u8 {
         self.prefix
     }
-
-    /// Returns whether the subtrie has no accounts.
-    pub fn is_empty(&self) -> bool {
-        self.top == SubtrieTopNode::Empty
-    }
 }
 
 /// Computes the state root from the roots of all 256 subtries, given in any order.
