@@ -12,7 +12,7 @@ use alloy_rlp::{Encodable, length_of_length};
 use std::sync::Arc;
 
 /// Gas used by a value transfer that runs no code.
-const VALUE_TRANSFER_GAS: u64 = 21_000;
+pub const VALUE_TRANSFER_GAS: u64 = 21_000;
 
 /// A decoded transaction with its recovered sender. Sender recovery happens once, on the member
 /// that receives the transaction from a client.

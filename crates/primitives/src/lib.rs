@@ -50,8 +50,8 @@ mod transaction;
 pub use account::Account;
 pub use allowlist::{Allowlist, AllowlistChange, AllowlistError, Allowlists};
 pub use block::{
-    CommittedBlock, Receipt, SealedBlock, Transaction, receipt_json_bytes_max, receipts_logs_bloom,
-    receipts_root, transactions_root, without_blob_sidecar,
+    CommittedBlock, Receipt, SealedBlock, Transaction, VALUE_TRANSFER_GAS, receipt_json_bytes_max,
+    receipts_logs_bloom, receipts_root, transactions_root, without_blob_sidecar,
 };
 pub use block_timing::BlockTiming;
 pub use chain_rules::{ChainRules, TxSelectionOrder};

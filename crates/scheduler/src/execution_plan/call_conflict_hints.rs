@@ -7,10 +7,10 @@
 //! Hints and locations are identified by fingerprints. A collision only makes a prediction less
 //! accurate.
 
-use super::{cost_model::VALUE_TRANSFER_GAS, flattened_vec::FlattenedPerTxLists};
+use super::flattened_vec::FlattenedPerTxLists;
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, B256, U256, map::HashMap};
-use blockraft_primitives::Transaction;
+use blockraft_primitives::{Transaction, VALUE_TRANSFER_GAS};
 
 /// Number of leading calldata words that are used to predict conflicts between transactions.
 const HINT_ARGUMENT_COUNT_MAX: usize = 12;

@@ -4,13 +4,11 @@
 use super::{ExecutionTime, HEAVY_CALL_NS_MIN};
 use alloy_consensus::Transaction as _;
 use alloy_primitives::Address;
-use blockraft_primitives::{Transaction, limits::TX_COST_PREDICTION_COUNT_MAX};
+use blockraft_primitives::{Transaction, VALUE_TRANSFER_GAS, limits::TX_COST_PREDICTION_COUNT_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Assumed execution time for 1000 gas before any call was measured, in nanoseconds.
 const DEFAULT_NS_PER_KILOGAS: u64 = 250;
-/// Gas used by a value transfer to an account without code.
-pub(super) const VALUE_TRANSFER_GAS: u64 = 21_000;
 /// Maximum gas that an unknown call is predicted to use.
 const UNKNOWN_CALL_GAS_MAX: u64 = 150_000;
 /// Approximate number of transactions that are sampled to estimate the run time of a locally

@@ -13,10 +13,9 @@ use crate::{
 use alloy_eips::BlockId;
 use alloy_primitives::{Address, TxKind, U64};
 use alloy_rpc_types_eth::TransactionRequest;
+use blockraft_primitives::VALUE_TRANSFER_GAS;
 use revm::{context::TxEnv, primitives::hardfork::SpecId};
 
-/// The gas cost of a plain value transfer.
-const VALUE_TRANSFER_GAS: u64 = 21_000;
 /// An upper bound on the addresses of precompiles.
 const PRECOMPILE_ADDRESS_MAX: Address = Address::new({
     let mut bytes = [0; 20];

@@ -24,13 +24,12 @@ use alloy_eips::{eip4844::DATA_GAS_PER_BLOB, eip7825::MAX_TX_GAS_LIMIT_OSAKA};
 use alloy_primitives::{U64, U256};
 use alloy_rpc_types_eth::TransactionRequest;
 use blockraft_api::DevConsoleLineKind;
+use blockraft_primitives::VALUE_TRANSFER_GAS;
 use revm::{
     context::{TxEnv, result::ResultGas},
     primitives::hardfork::SpecId,
 };
 
-/// Gas cost of a plain value transfer to an existing account.
-const VALUE_TRANSFER_GAS: u64 = 21_000;
 /// Minimum gas cost of a transaction from Amsterdam on (EIP-2780).
 const TX_GAS_MIN_AMSTERDAM: u64 = 12_000;
 /// Gas that a call with value gives its callee for free (EIP-150).

@@ -96,10 +96,9 @@ impl RpcApi {
 }
 
 /// Returns the transaction at an index of a block, if there is one.
-fn transaction_at_index(
+fn get_transaction_by_index(
     api: &RpcApi,
-    block: BlockId,
-    index: Quantity,
+    (block, index): (BlockId, Quantity),
 ) -> RpcResult<Option<RpcTransaction>> {
     let index = usize::try_from(index.0).unwrap_or(usize::MAX);
     if block.is_pending() {
@@ -121,13 +120,6 @@ fn to_rpc_transaction(located: LocatedTransaction) -> RpcTransaction {
 fn to_raw_transaction(located: LocatedTransaction) -> Bytes {
     let (_, included) = located;
     included.transaction.encoded_2718().into()
-}
-
-fn get_transaction_by_index(
-    api: &RpcApi,
-    (block, index): (BlockId, Quantity),
-) -> RpcResult<Option<RpcTransaction>> {
-    transaction_at_index(api, block, index)
 }
 
 fn get_transaction_by_sender_and_nonce(
@@ -158,5 +150,5 @@ fn get_raw_transaction_by_index(
     api: &RpcApi,
     (block, index): (BlockId, Quantity),
 ) -> RpcResult<Option<Bytes>> {
-    Ok(transaction_at_index(api, block, index)?.map(|tx| tx.inner.encoded_2718().into()))
+    Ok(get_transaction_by_index(api, (block, index))?.map(|tx| tx.inner.encoded_2718().into()))
 }
