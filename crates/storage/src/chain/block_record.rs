@@ -115,11 +115,6 @@ impl EncodedBlockRecord {
         self.header.state_root
     }
 
-    /// Decodes the block.
-    pub fn decode_block(&self) -> Result<SealedBlock, StorageError> {
-        Ok(decode_block_parts(self.number(), &self.parts)?.0)
-    }
-
     /// Returns the size of the encoded block and its access list, in bytes.
     pub fn size_bytes(&self) -> usize {
         self.parts.iter().chain(&self.access_list).map(|value| value.len()).sum()
