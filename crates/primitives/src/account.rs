@@ -1,10 +1,11 @@
 //! The account record of the flat state.
 
 use alloy_primitives::{B256, KECCAK256_EMPTY, U256};
+use alloy_rlp::{RlpDecodable, RlpEncodable};
 
 /// An account's nonce, balance and code hash. It has no storage root, because the trie derives
-/// that.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// that. A fork's base values store it as the RLP list of these fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, RlpEncodable, RlpDecodable)]
 pub struct Account {
     /// The account nonce: the number of transactions sent, or of contracts created by a contract
     /// (EIP-161).

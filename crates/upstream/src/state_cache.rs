@@ -4,7 +4,7 @@ use alloy_primitives::{
     Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256,
     map::{B256Map, HashMap},
 };
-use alloy_rlp::{Decodable, Encodable, RlpDecodable, RlpEncodable};
+use alloy_rlp::{Decodable, Encodable};
 use blockraft_primitives::{Account, ForkBaseValue, StateReadError};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -89,13 +89,6 @@ pub(crate) fn origin_block_tag(hash: B256) -> ForkBaseValue {
     ForkBaseValue { key: BaseValueKeyPrefix::Response.hashed_key("origin"), bytes }
 }
 
-#[derive(RlpEncodable, RlpDecodable)]
-struct RlpBaseAccount {
-    nonce: u64,
-    balance: U256,
-    code_hash: B256,
-}
-
 /// The cache of the values that a fork has fetched from its upstream, RLP-encoded.
 pub(crate) struct UpstreamValueCache {
     /// The values in memory: all of them, or on a persistent fork those that are not yet in the
@@ -129,7 +122,7 @@ impl UpstreamValueCache {
                 self.insert_if_absent(BaseValueKeyPrefix::Code.hashed_key(code_hash), &code);
                 self.insert_if_absent(
                     UpstreamStateKey::Account(address).encode(),
-                    &RlpBaseAccount { nonce, balance, code_hash },
+                    &Account { nonce, balance, code_hash },
                 );
             }
             FetchedUpstreamValue::Slot(address, slot, value) => {
@@ -179,7 +172,7 @@ impl UpstreamValueCache {
         match kinds.into_iter().find(|kind| *kind as u8 == key[0]) {
             Some(BaseValueKeyPrefix::Code) => decode_exact::<Bytes>(bytes)
                 .is_ok_and(|code| BaseValueKeyPrefix::Code.hashed_key(keccak256(code)) == key),
-            Some(BaseValueKeyPrefix::Account) => decode_exact::<RlpBaseAccount>(bytes)
+            Some(BaseValueKeyPrefix::Account) => decode_exact::<Account>(bytes)
                 .is_ok_and(|account| matches!(self.code(account.code_hash), Ok(Some(_)))),
             Some(BaseValueKeyPrefix::Slot) => decode_exact::<U256>(bytes).is_ok(),
             Some(BaseValueKeyPrefix::BlockHash) => decode_exact::<B256>(bytes).is_ok(),
@@ -219,11 +212,8 @@ impl UpstreamValueCache {
         &self,
         address: Address,
     ) -> Result<Option<Option<Account>>, StateReadError> {
-        Ok(self.get(UpstreamStateKey::Account(address).encode())?.map(
-            |RlpBaseAccount { nonce, balance, code_hash }| {
-                Some(Account { nonce, balance, code_hash }).filter(|account| !account.is_empty())
-            },
-        ))
+        let cached: Option<Account> = self.get(UpstreamStateKey::Account(address).encode())?;
+        Ok(cached.map(|account| (!account.is_empty()).then_some(account)))
     }
 
     /// Returns a slot if it and its account are known. An account that does not exist has no
