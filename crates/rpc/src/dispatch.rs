@@ -1,6 +1,6 @@
 //! Turns the text of a request into the text of its response.
 //!
-//! Every call passes a stack of jsonrpsee middleware:
+//! Every call passes a stack of middleware:
 //!
 //! ```text
 //! parse -> batches -> metrics -> read permits -> fork routing -> the method's callback
@@ -36,7 +36,7 @@ use blockraft_rpc_transport::{
 use fork_routing::ForkRoutingLayer;
 use jsonrpsee::{
     MethodResponse,
-    core::middleware::{Batch, BatchEntry, Notification, RpcServiceT},
+    core::middleware::{Batch, BatchEntry, Notification},
     types::{Id, Request},
 };
 use method_routes::MethodRoutes;
@@ -44,18 +44,12 @@ use method_service::RpcMethodService;
 use std::{sync::Arc, time::Duration};
 use websocket_backpressure::ReadConcurrencyLimitLayer;
 
-/// A middleware layer or service below [`BatchLayer`]. Its `batch` gets calls that may run
-/// together, and returns one response for each, in order.
-trait InnerRpcService:
-    RpcServiceT<
-        MethodResponse = MethodResponse,
-        NotificationResponse = (),
-        BatchResponse = Vec<MethodResponse>,
-    > + Clone
-    + Send
-    + Sync
-    + 'static
-{
+/// A middleware layer or service below [`BatchLayer`].
+trait InnerRpcService: Clone + Send + Sync + 'static {
+    fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a;
+
+    /// Runs calls that may run together, and returns one response for each, in order.
+    fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a;
 }
 
 /// Dispatches a port's JSON-RPC requests through its middleware to its methods.
@@ -121,7 +115,7 @@ impl RpcDispatcher {
             }
             // The other futures are boxed: every single call would move them otherwise.
             ParsedRequest::Single(Ok(BatchEntry::Notification(notification))) => {
-                Box::pin(self.service.notification(notification)).await;
+                Box::pin(self.service.call(notification_to_call(notification))).await;
                 None
             }
             ParsedRequest::Single(Err(invalid)) => {

@@ -18,7 +18,7 @@ use blockraft_rpc_transport::{
 use futures::{StreamExt, stream};
 use jsonrpsee::{
     MethodResponse,
-    core::middleware::{Batch, BatchEntry, BatchEntryErr, Notification, RpcServiceT},
+    core::middleware::{Batch, BatchEntry, BatchEntryErr},
     types::{ErrorObjectOwned, Id, Request},
 };
 use std::{
@@ -43,7 +43,7 @@ pub(super) struct BatchLayer<S> {
     timeout: Duration,
 }
 
-impl<S> BatchLayer<S> {
+impl<S: InnerRpcService> BatchLayer<S> {
     pub(super) fn new(
         inner: S,
         api: Arc<RpcApi>,
@@ -53,28 +53,21 @@ impl<S> BatchLayer<S> {
     ) -> Self {
         Self { inner, api, routes, response_bytes_max, timeout }
     }
-}
 
-impl<S: InnerRpcService> RpcServiceT for BatchLayer<S> {
-    type MethodResponse = MethodResponse;
-    type NotificationResponse = ();
-    /// The JSON text of a batch's response; `None` for a batch of notifications.
-    type BatchResponse = Option<String>;
-
-    fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
+    pub(super) fn call<'a>(
+        &self,
+        request: Request<'a>,
+    ) -> impl Future<Output = MethodResponse> + Send + 'a {
         self.inner.call(request)
     }
 
-    fn notification<'a>(
-        &self,
-        notification: Notification<'a>,
-    ) -> impl Future<Output = ()> + Send + 'a {
-        self.inner.notification(notification)
-    }
-
     /// Executes a JSON-RPC batch. When the response is full or the time is over, the remaining
-    /// calls are not run, and each gets an error.
-    fn batch<'a>(&self, mut batch: Batch<'a>) -> impl Future<Output = Option<String>> + Send + 'a {
+    /// calls are not run, and each gets an error. Returns the JSON text of the response; `None` for
+    /// a batch of notifications.
+    pub(super) fn batch<'a>(
+        &self,
+        mut batch: Batch<'a>,
+    ) -> impl Future<Output = Option<String>> + Send + 'a {
         let connection = batch.extensions().get::<Arc<ClientConnection>>().cloned();
         let (ids, entries): (_, Vec<_>) = batch.into_iter().map(with_response_id).unzip();
         let mut responses = BatchResponseWriter::new(ids, self.response_bytes_max, connection);

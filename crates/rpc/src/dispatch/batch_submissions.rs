@@ -18,10 +18,7 @@ use blockraft_primitives::StateReader;
 use blockraft_rpc_transport::request_parser::JsonRpcRequestEntry;
 use blockraft_txpool::raw_transaction_hash;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use jsonrpsee::{
-    MethodResponse,
-    core::middleware::{Batch, RpcServiceT},
-};
+use jsonrpsee::{MethodResponse, core::middleware::Batch};
 use std::{collections::BTreeMap, pin::pin};
 use tokio::sync::mpsc;
 
@@ -68,7 +65,7 @@ impl<'a> BatchSubmissions<'a> {
         entries: Vec<JsonRpcRequestEntry<'a>>,
     ) {
         if entries.iter().all(|entry| entry_method_name(entry) == SEND_RAW_TRANSACTION_METHOD) {
-            let call = RpcServiceT::batch(inner, Batch::from(entries));
+            let call = inner.batch(Batch::from(entries));
             self.running.push(call.map(move |responses| (first, responses)).boxed());
             self.awaited.insert(first, None);
             return;

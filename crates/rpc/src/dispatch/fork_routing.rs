@@ -8,7 +8,7 @@ mod address_search;
 mod block_ranges;
 mod otterscan;
 
-use super::{InnerRpcService, method_routes::MethodRoutes, notification_to_call};
+use super::{InnerRpcService, method_routes::MethodRoutes};
 use crate::{
     context::RpcApi,
     error::{RpcError, RpcResult},
@@ -26,12 +26,8 @@ use alloy_primitives::{B256, Bytes, U64};
 use alloy_rlp::Decodable;
 use block_ranges::UnpolledPreForkFilters;
 use blockraft_upstream::{ForkBackend, UpstreamCall, UpstreamRetryPolicy};
-use futures::{FutureExt, future::Either};
-use jsonrpsee::{
-    MethodResponse,
-    core::middleware::{Batch, Notification, RpcServiceT},
-    types::Request,
-};
+use futures::future::Either;
+use jsonrpsee::{MethodResponse, core::middleware::Batch, types::Request};
 use serde::Deserialize;
 use serde_json::{
     Value, json,
@@ -338,13 +334,7 @@ fn pre_fork_block_number(base: &ForkBackend, json: &str, key: &str) -> Option<u6
     Some(number.to()).filter(|number| *number <= base.origin().number)
 }
 
-impl<S: InnerRpcService> InnerRpcService for ForkRoutingLayer<S> {}
-
-impl<S: InnerRpcService> RpcServiceT for ForkRoutingLayer<S> {
-    type MethodResponse = MethodResponse;
-    type NotificationResponse = ();
-    type BatchResponse = Vec<MethodResponse>;
-
+impl<S: InnerRpcService> InnerRpcService for ForkRoutingLayer<S> {
     fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
         let routed = self.api.fork_backend().and_then(|base| {
             let route = self.routes.get(&*request.method)?;
@@ -365,13 +355,6 @@ impl<S: InnerRpcService> RpcServiceT for ForkRoutingLayer<S> {
                 None => layer.inner.call(request).await,
             }
         }))
-    }
-
-    fn notification<'a>(
-        &self,
-        notification: Notification<'a>,
-    ) -> impl Future<Output = ()> + Send + 'a {
-        self.call(notification_to_call(notification)).map(drop)
     }
 
     /// Passes a batch to the inner service: only writes are batched, and they never go to the

@@ -1,5 +1,4 @@
-//! The innermost service, which calls the registered methods. jsonrpsee's own has a private
-//! constructor.
+//! The innermost service, which calls the registered methods.
 
 use super::{
     InnerRpcService, entry_method_name, method_routes::MethodRoutes, notification_to_call,
@@ -22,7 +21,7 @@ use futures::{
 };
 use jsonrpsee::{
     ConnectionId, MethodCallback, MethodResponse,
-    core::middleware::{Batch, BatchEntry, Notification, RpcServiceT},
+    core::middleware::{Batch, BatchEntry},
     types::{Params, Request},
 };
 use std::sync::Arc;
@@ -68,13 +67,7 @@ impl RpcMethodService {
     }
 }
 
-impl InnerRpcService for RpcMethodService {}
-
-impl RpcServiceT for RpcMethodService {
-    type MethodResponse = MethodResponse;
-    type NotificationResponse = ();
-    type BatchResponse = Vec<MethodResponse>;
-
+impl InnerRpcService for RpcMethodService {
     fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
         let refuse = |id, error: RpcError| Either::Left(ready(MethodResponse::error(id, error)));
         let Some(route) = self.routes.get(&*request.method) else {
@@ -126,13 +119,6 @@ impl RpcServiceT for RpcMethodService {
                 refuse(id, RpcError::method_not_found(&method))
             }
         }
-    }
-
-    fn notification<'a>(
-        &self,
-        notification: Notification<'a>,
-    ) -> impl Future<Output = ()> + Send + 'a {
-        self.call(notification_to_call(notification)).map(drop)
     }
 
     fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a {

@@ -1,13 +1,9 @@
 //! Middleware that counts and times calls by method.
 
-use super::{InnerRpcService, method_routes::MethodRoutes, notification_to_call};
+use super::{InnerRpcService, method_routes::MethodRoutes};
 use alloy_primitives::map::HashMap;
 use futures::FutureExt;
-use jsonrpsee::{
-    MethodResponse,
-    core::middleware::{Batch, Notification, RpcServiceT},
-    types::Request,
-};
+use jsonrpsee::{MethodResponse, core::middleware::Batch, types::Request};
 use metrics::{Counter, Histogram, counter, histogram};
 use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
@@ -67,13 +63,7 @@ impl MethodMetrics {
     }
 }
 
-impl<S: InnerRpcService> InnerRpcService for MetricsLayer<S> {}
-
-impl<S: InnerRpcService> RpcServiceT for MetricsLayer<S> {
-    type MethodResponse = MethodResponse;
-    type NotificationResponse = ();
-    type BatchResponse = Vec<MethodResponse>;
-
+impl<S: InnerRpcService> InnerRpcService for MetricsLayer<S> {
     fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
         let series = self.record_call_start(&request.method);
         let started_at = Instant::now();
@@ -83,13 +73,6 @@ impl<S: InnerRpcService> RpcServiceT for MetricsLayer<S> {
             }
             response
         })
-    }
-
-    fn notification<'a>(
-        &self,
-        notification: Notification<'a>,
-    ) -> impl Future<Output = ()> + Send + 'a {
-        self.call(notification_to_call(notification)).map(drop)
     }
 
     fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a {

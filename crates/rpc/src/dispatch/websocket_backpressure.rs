@@ -1,14 +1,10 @@
 //! Middleware that makes reads over a WebSocket wait for a permit. A client can send many calls
 //! without reading a response, so the permits bound the memory that it holds.
 
-use super::{InnerRpcService, method_routes::MethodRoutes, notification_to_call};
+use super::{InnerRpcService, method_routes::MethodRoutes};
 use crate::context::websocket_session::WebSocketMessageContext;
-use futures::{FutureExt, future::Either};
-use jsonrpsee::{
-    MethodResponse,
-    core::middleware::{Batch, Notification, RpcServiceT},
-    types::Request,
-};
+use futures::future::Either;
+use jsonrpsee::{MethodResponse, core::middleware::Batch, types::Request};
 use std::sync::Arc;
 
 #[derive(Clone)]
@@ -23,13 +19,7 @@ impl<S> ReadConcurrencyLimitLayer<S> {
     }
 }
 
-impl<S: InnerRpcService> InnerRpcService for ReadConcurrencyLimitLayer<S> {}
-
-impl<S: InnerRpcService> RpcServiceT for ReadConcurrencyLimitLayer<S> {
-    type MethodResponse = MethodResponse;
-    type NotificationResponse = ();
-    type BatchResponse = Vec<MethodResponse>;
-
+impl<S: InnerRpcService> InnerRpcService for ReadConcurrencyLimitLayer<S> {
     fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
         let message = request.extensions.get::<Arc<WebSocketMessageContext>>();
         let needs_permit =
@@ -42,13 +32,6 @@ impl<S: InnerRpcService> RpcServiceT for ReadConcurrencyLimitLayer<S> {
             message.acquire_read_permit().await;
             inner.call(request).await
         }))
-    }
-
-    fn notification<'a>(
-        &self,
-        notification: Notification<'a>,
-    ) -> impl Future<Output = ()> + Send + 'a {
-        self.call(notification_to_call(notification)).map(drop)
     }
 
     /// Passes a batch to the inner service: only writes are batched, and they need no read permit.
