@@ -19,7 +19,6 @@ use blockraft_api::{
     ChainFollowStatus, ClusterStatus, MemberStatus, MiningPause, NodeRole, SyncBlockRange,
     WriteStop, WriteStopCause,
 };
-use blockraft_pipeline::{chain::ReplicatedChain, observe::ActiveReadinessFaults};
 use blockraft_primitives::{MemberMode, NodeId, node_number_from_raft_id};
 use blockraft_raft::{PeerTransport, RaftStatus};
 use blockraft_replica::BlockProposer;
@@ -63,10 +62,6 @@ impl PeerTable {
 /// The task that publishes this member's readiness and its view of the cluster.
 #[derive(Debug)]
 pub struct ClusterStatusTask {
-    /// This member's chain.
-    pub chain: Arc<ReplicatedChain>,
-    /// The faults that keep this member unready.
-    pub faults: ActiveReadinessFaults,
     /// The latest responses of the other members.
     pub monitor: Arc<PeerMonitor>,
     /// Publishes the status.
@@ -88,10 +83,11 @@ impl ClusterStatusTask {
 
     /// Runs until Raft has stopped.
     pub async fn run(self) {
-        let mut raft = self.monitor.raft.clone();
-        let mut faults = self.faults.subscribe();
+        let PeerMonitor { chain, faults, raft, .. } = &*self.monitor;
+        let mut raft = raft.clone();
+        let mut faults = faults.subscribe();
         let mut polls = self.monitor.leader_polls.subscribe();
-        let mut audit_differences = self.chain.audit.differences.subscribe();
+        let mut audit_differences = chain.audit.differences.subscribe();
         let mut leader_change = None;
         let mut followers = BTreeSet::new();
         record_write_stop_metric(None);
@@ -99,7 +95,7 @@ impl ClusterStatusTask {
             let status = raft.borrow_and_update().clone();
             if leader_change != status.last_leader_change {
                 leader_change = status.last_leader_change;
-                leader_change.into_iter().for_each(|new| self.chain.timelines.record_election(new));
+                leader_change.into_iter().for_each(|new| chain.timelines.record_election(new));
             }
             self.publish(&status);
             tokio::select! {
@@ -108,7 +104,7 @@ impl ClusterStatusTask {
                 Ok(()) = audit_differences.changed() => {}
                 Ok(()) = polls.changed() => {
                     let last = self.monitor.lock_table().sync.last_response;
-                    record_lag_metrics(&status, last, MemberSyncProgress::from_store(&self.chain.store), &mut followers);
+                    record_lag_metrics(&status, last, MemberSyncProgress::from_store(&chain.store), &mut followers);
                 }
             }
         }
@@ -116,7 +112,7 @@ impl ClusterStatusTask {
 
     /// Returns this member's warnings as one text.
     fn warning(&self, status: &ClusterStatus) -> Option<String> {
-        let mut warnings = Vec::from_iter(self.chain.audit.warning());
+        let mut warnings = Vec::from_iter(self.monitor.chain.audit.warning());
         if self.bootstraps_without_peers {
             warnings.extend(bootstrap_warning(status));
         }
@@ -124,41 +120,42 @@ impl ClusterStatusTask {
     }
 
     fn publish(&self, raft: &RaftStatus) {
+        let PeerMonitor { chain, faults, kind, .. } = &*self.monitor;
+
         // The table is read before the faults, so that this member is never in sync with a head
         // whose difference is unreported.
-        let local = MemberSyncProgress::from_store(&self.chain.store);
+        let local = MemberSyncProgress::from_store(&chain.store);
         let mut status = self.monitor.lock_table().readiness(raft, Instant::now(), local);
         // While full disks stop the whole cluster, a member that waits for space misses no block.
         let waits_for_space = self.published_stop_cause() == Some(WriteStopCause::DiskFull);
         let stall =
             || raft.stalled_worker.filter(|_| !waits_for_space).map(|stall| stall.to_string());
-        let is_starting = self.faults.is_starting();
-        let fault = self.faults.first_message().or_else(stall).or_else(|| missing_vote_fault(raft));
+        let is_starting = faults.is_starting();
+        let fault = faults.first_message().or_else(stall).or_else(|| missing_vote_fault(raft));
         status.fault = fault.or(status.fault);
         status.follow = self.follow_status();
         status.warning = self.warning(&status);
-        status.mining_pause = MiningPause::from_state(&self.chain.store.development_state());
-        let awaits_upstream =
-            self.monitor.kind.expects_upstream_blocks(self.chain.store.settings().logged_kind());
+        status.mining_pause = MiningPause::from_state(&chain.store.development_state());
+        let awaits_upstream = kind.expects_upstream_blocks(chain.store.settings().logged_kind());
         if awaits_upstream
             && status.follow.is_none()
-            && !BlockProposer::is_cluster_block(&self.chain.store.head())
+            && !BlockProposer::is_cluster_block(&chain.store.head())
         {
             status.fault.get_or_insert_with(|| {
                 "this node has not started to follow the other chain yet".to_owned()
             });
         }
-        if self.chain.store.is_backfill_pending() {
+        if chain.store.is_backfill_pending() {
             // It would not find old transactions that the other members find.
-            let highest_block = self.chain.store.head_number();
+            let highest_block = chain.store.head_number();
             status.syncing.get_or_insert(SyncBlockRange { starting_block: 0, highest_block });
         }
 
         status.not_dialled = members_not_dialled(raft, &self.monitor.peers.transport);
-        status.write_stop = if self.monitor.kind.mode == MemberMode::ReadOnly {
+        status.write_stop = if kind.mode == MemberMode::ReadOnly {
             Some(WriteStop::read_only())
         } else {
-            let command_index = self.chain.store.development_state().last_change_log_index;
+            let command_index = chain.store.development_state().last_change_log_index;
             self.monitor.lock_table().write_stop(
                 raft,
                 &status,
@@ -171,7 +168,7 @@ impl ClusterStatusTask {
 
         let previous_reasons = self.status_sender.borrow().unready_reasons();
         let current_reasons = status.unready_reasons();
-        let block = self.chain.store.head().number;
+        let block = chain.store.head().number;
         if previous_reasons.is_empty() && !current_reasons.is_empty() {
             tracing::info!(block, reasons = ?current_reasons, "this node is not ready for clients; check it with `blockraft status` if this persists");
         } else if current_reasons.is_empty() && !previous_reasons.is_empty() {
@@ -212,7 +209,7 @@ impl ClusterStatusTask {
     fn follow_status(&self) -> Option<ChainFollowStatus> {
         let up = || metrics::gauge!("blockraft_follow_upstream_up");
         let lag = || metrics::gauge!("blockraft_follow_lag_blocks");
-        if !self.chain.store.settings().logged_kind().is_following() {
+        if !self.monitor.chain.store.settings().logged_kind().is_following() {
             if self.status_sender.borrow().follow.is_some() {
                 // A series cannot be removed, and 0 would raise the alert after a take-over.
                 up().set(f64::NAN);

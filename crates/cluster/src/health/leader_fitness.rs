@@ -21,9 +21,8 @@ use blockraft_api::{ClusterStatus, WriteStop, WriteStopCause};
 use blockraft_membership::{ClockSkewVerdict, LocalClockCheck, PeerClockSamples};
 use blockraft_pipeline::{
     apply::PersistenceService,
-    chain::ReplicatedChain,
     clock::{BlockTimestampClock, WallClockSample},
-    observe::{ActiveReadinessFaults, ReadinessFault},
+    observe::ReadinessFault,
     peers::wire_messages,
     propose::ProducerFitness,
 };
@@ -98,11 +97,9 @@ impl fmt::Display for UnfitToLeadReason {
 /// Tracks whether this member is fit to lead, and responds to its peers' health probes.
 #[derive(Debug)]
 pub struct LeaderFitness {
-    chain: Arc<ReplicatedChain>,
     persistence: Arc<PersistenceService>,
     monitor: Arc<PeerMonitor>,
     clock: BlockTimestampClock,
-    faults: ActiveReadinessFaults,
     /// The reason why this member is unfit, if any. Subscribers are notified every second while it
     /// is set.
     unfit_reason: watch::Sender<Option<UnfitToLeadReason>>,
@@ -111,23 +108,10 @@ pub struct LeaderFitness {
 
 impl LeaderFitness {
     /// Creates the checks, which begin with [`Self::run`].
-    pub fn new(
-        chain: Arc<ReplicatedChain>,
-        persistence: Arc<PersistenceService>,
-        monitor: Arc<PeerMonitor>,
-        faults: ActiveReadinessFaults,
-    ) -> Self {
+    pub fn new(persistence: Arc<PersistenceService>, monitor: Arc<PeerMonitor>) -> Self {
         let clock = BlockTimestampClock::start();
         let unfit_reason = watch::Sender::new(None);
-        Self {
-            chain,
-            persistence,
-            monitor,
-            clock,
-            faults,
-            unfit_reason,
-            build_failures: Mutex::default(),
-        }
+        Self { persistence, monitor, clock, unfit_reason, build_failures: Mutex::default() }
     }
 
     /// Returns whether the last check found this member fit to lead.
@@ -139,7 +123,7 @@ impl LeaderFitness {
     /// change.
     pub async fn run(self: Arc<Self>) {
         let mut rounds = self.monitor.last_round_started_at.subscribe();
-        let mut faults = self.faults.subscribe();
+        let mut faults = self.monitor.faults.subscribe();
         // The first round may have ended already.
         rounds.mark_changed();
         loop {
@@ -160,7 +144,7 @@ impl LeaderFitness {
     /// as needed. Returns `None` while too few voters have reported their clocks or the search for
     /// a second cluster is still running.
     pub async fn check_now(&self) -> Option<bool> {
-        if self.faults.contains(ReadinessFault::SplitBrainCheckPending) {
+        if self.monitor.faults.contains(ReadinessFault::SplitBrainCheckPending) {
             return None;
         }
         let since = Instant::now();
@@ -170,8 +154,9 @@ impl LeaderFitness {
         let mut polls: FuturesUnordered<_> =
             voters.map(|voter| self.monitor.poll_peer(voter.id)).collect();
         // Before a new cluster's first block, any voter may be the one with a URL to follow.
-        let is_new = self.chain.store.head_number() == self.chain.store.genesis().header.number
-            && !self.chain.store.settings().logged_kind().has_followed();
+        let store = &self.monitor.chain.store;
+        let is_new = store.head_number() == store.genesis().header.number
+            && !store.settings().logged_kind().has_followed();
         while (is_new
             || !self.compare_clocks(
                 &raft,
@@ -186,9 +171,10 @@ impl LeaderFitness {
     }
 
     fn update(&self, clock: ClockSkewVerdict) -> bool {
-        let is_datadir_missing = self.chain.store.is_datadir_missing();
+        let PeerMonitor { chain, faults, .. } = &*self.monitor;
+        let is_datadir_missing = chain.store.is_datadir_missing();
         let missing = is_datadir_missing.then(|| self.local_stop(WriteStopCause::DataDirMissing));
-        self.faults.set(ReadinessFault::DataDirMissing, missing.map(|stop| stop.reason));
+        faults.set(ReadinessFault::DataDirMissing, missing.map(|stop| stop.reason));
 
         let previous_skew_ms = match *self.unfit_reason.borrow() {
             Some(UnfitToLeadReason::ClockSkew { ahead_ms }) => Some(ahead_ms),
@@ -197,7 +183,7 @@ impl LeaderFitness {
         let wrong_clock = clock
             .excess_skew_ms(previous_skew_ms)
             .map(|ahead_ms| UnfitToLeadReason::ClockSkew { ahead_ms });
-        let fault = || self.faults.first_forbidding_leadership().map(UnfitToLeadReason::Fault);
+        let fault = || faults.first_forbidding_leadership().map(UnfitToLeadReason::Fault);
         let unfit_reason = wrong_clock.or_else(fault).or_else(|| self.check_disk_space());
         let unfit_reason = unfit_reason.or_else(|| self.check_block_source());
         let unfit_reason = unfit_reason.or_else(|| self.check_hardfork_order());
@@ -234,7 +220,7 @@ impl LeaderFitness {
         };
         let leading = logging.or(unfit).or_else(|| stall.map(|_| WriteStopCause::DiskStalled));
 
-        let head = self.chain.store.head().hash();
+        let head = self.monitor.chain.store.head().hash();
         let failed_after_command =
             self.build_failures.lock().persistent_after_command(head, Instant::now());
         let fails_to_build = failed_after_command.is_some();
@@ -255,7 +241,7 @@ impl LeaderFitness {
         cluster: &ClusterStatus,
     ) -> Bytes {
         let probe: HealthProbe = wire_messages::from_json(request).unwrap_or_default();
-        let store = &self.chain.store;
+        let store = &self.monitor.chain.store;
         let point = self.monitor.local_chain_point();
         let raft = self.monitor.raft.borrow().clone();
         let last_log_index = raft.last_log_index.unwrap_or(0).max(point.index);
@@ -288,7 +274,7 @@ impl LeaderFitness {
             block_hash: probe.block.and_then(|number| self.monitor.local_block_hash(number)),
             point_at: probe
                 .index
-                .and_then(|index| self.chain.head_journal.lock().head_at_index(index)),
+                .and_then(|index| self.monitor.chain.head_journal.lock().head_at_index(index)),
             can_unwind: self.monitor.can_unwind(),
             impediments,
             readiness,
@@ -342,7 +328,7 @@ impl LeaderFitness {
     /// Checks this member's `--follow` against the other voters'. One member's flag must not stop a
     /// chain that the cluster builds.
     fn check_block_source(&self) -> Option<UnfitToLeadReason> {
-        let store = &self.chain.store;
+        let store = &self.monitor.chain.store;
         let raft = self.monitor.raft.borrow().clone();
         let others = self.monitor.lock_table().voter_upstream_flags(&raft);
         let missing = "other members follow another chain, but this one has no --follow: restart \
@@ -371,7 +357,7 @@ impl LeaderFitness {
     /// Checks that the next block would not have Shanghai without London. A genesis cannot rule
     /// that out, because it schedules one by time and the other by height.
     fn check_hardfork_order(&self) -> Option<UnfitToLeadReason> {
-        let store = &self.chain.store;
+        let store = &self.monitor.chain.store;
         let settings = store.settings();
         let head = store.head();
         let kind = self.monitor.kind;
@@ -398,7 +384,7 @@ impl LeaderFitness {
         // Hysteresis keeps the verdict from flapping.
         let needed =
             if was_fit { LEADER_FREE_DISK_BYTES_MIN } else { 2 * LEADER_FREE_DISK_BYTES_MIN };
-        match self.chain.store.disk_space() {
+        match self.monitor.chain.store.disk_space() {
             Ok(space) => (space.free_bytes < needed)
                 .then_some(UnfitToLeadReason::LowDiskSpace { free_bytes: space.free_bytes }),
             Err(error) => {
@@ -439,7 +425,7 @@ impl ProducerFitness for LeaderFitness {
 
     fn record_build_failure(&self, request: &BlockBuildRequest) -> bool {
         metrics::counter!("blockraft_block_build_failures_total").increment(1);
-        let head = self.chain.store.head().hash();
+        let head = self.monitor.chain.store.head().hash();
         self.build_failures.lock().record(head, request.last_dev_command_index, Instant::now())
     }
 }

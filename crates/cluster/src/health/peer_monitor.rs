@@ -34,7 +34,8 @@ const LEADER_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between probes of the leader while this member is not in sync.
 const SYNCING_LEADER_PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Probes the other members periodically, and owns the [`PeerTable`] of their responses.
+/// Probes the other members periodically, and owns the [`PeerTable`] of their responses. The
+/// other tasks of this crate reach the chain, Raft and the faults through it.
 #[derive(Debug)]
 pub struct PeerMonitor {
     pub(crate) chain: Arc<ReplicatedChain>,
@@ -43,7 +44,7 @@ pub struct PeerMonitor {
     pub(crate) peers: PeerClient,
     /// Raft's status. When both are held, the peer table is locked before this is borrowed.
     pub(crate) raft: watch::Receiver<RaftStatus>,
-    faults: ActiveReadinessFaults,
+    pub(crate) faults: ActiveReadinessFaults,
     table: Mutex<PeerTable>,
     /// The start time of the last completed round of probes.
     pub(crate) last_round_started_at: watch::Sender<Instant>,

@@ -2,17 +2,17 @@
 //! once they and the nodes of `--peers` all respond and none has a log; otherwise it waits until a
 //! cluster adds it ([`crate::membership::reconcile`]).
 
-use crate::membership::{discovery_handshake::PeerAddressAnnouncer, error::MemberStartError};
+use super::{discovery_handshake::PeerAddressAnnouncer, error::MemberStartError};
+use crate::health::PeerMonitor;
 use alloy_primitives::B256;
 use blockraft_membership::{
     ClusterBootstrapPolicy, ClusterBootstrapStep, NodeDiscoveryInfo, PeerDiscoveryResponses,
 };
-use blockraft_pipeline::observe::{ActiveReadinessFaults, ReadinessFault};
+use blockraft_pipeline::observe::ReadinessFault;
 use blockraft_primitives::{NodeId, generate_raft_id, node_number_from_raft_id};
 use blockraft_raft::{
-    MemberAddresses, MembershipChangeError, PeerTransport, RaftNode, all_members_in_log,
-    applied_cluster_members, log_has_lost_entries, needs_new_raft_id, skip_lost_log_entries,
-    summarize_member_log,
+    MemberAddresses, MembershipChangeError, all_members_in_log, applied_cluster_members,
+    log_has_lost_entries, needs_new_raft_id, skip_lost_log_entries, summarize_member_log,
 };
 use blockraft_storage::{StorageError, Store};
 use std::{
@@ -135,14 +135,10 @@ fn format_members<'a>(members: impl Iterator<Item = (u64, &'a MemberAddresses)>)
 /// The task that bootstraps or joins a cluster while this node has no Raft log.
 #[derive(Debug)]
 pub struct ClusterBootstrapTask {
-    /// This member's Raft node.
-    pub raft: RaftNode,
-    /// The connections to other members.
-    pub transport: PeerTransport,
+    /// This member's chain, Raft node, connections and faults.
+    pub monitor: Arc<PeerMonitor>,
     /// Exchanges introductions with other nodes.
     pub announcer: Arc<PeerAddressAnnouncer>,
-    /// The faults that keep this member unready.
-    pub faults: ActiveReadinessFaults,
     /// The nodes of `--peers`, by their numbers.
     pub peers: BTreeMap<u64, MemberAddresses>,
     /// Whether this node may bootstrap a cluster.
@@ -157,8 +153,9 @@ impl ClusterBootstrapTask {
         // The fault ends with the first entry, even while a request to another initial member
         // hangs.
         let clear_fault = async {
-            let _ = self.raft.status().wait_for(|status| status.last_log_index.is_some()).await;
-            self.faults.set(ReadinessFault::NoRaftLog, None);
+            let _ =
+                self.monitor.raft.clone().wait_for(|status| status.last_log_index.is_some()).await;
+            self.monitor.faults.set(ReadinessFault::NoRaftLog, None);
         };
         tokio::join!(self.bootstrap_or_join(), clear_fault);
     }
@@ -166,9 +163,10 @@ impl ClusterBootstrapTask {
     /// Reports why this node has no cluster yet in the node's status, unless that names a refused
     /// peer.
     fn report_wait_reason(&self, reason: &str) {
-        let has_log = self.raft.status().borrow().last_log_index.is_some();
-        let is_reported = !has_log && self.announcer.unsupported_peer_message().is_none();
-        self.faults.set(
+        let has_log = self.monitor.raft.borrow().last_log_index.is_some();
+        let is_reported =
+            !has_log && self.monitor.lock_table().unsupported_peer_message().is_none();
+        self.monitor.faults.set(
             ReadinessFault::NoRaftLog,
             is_reported.then(|| format!("this node has not joined a cluster yet: {reason}")),
         );
@@ -178,34 +176,25 @@ impl ClusterBootstrapTask {
         let started_at = Instant::now();
         let founder = ClusterBootstrapPolicy { may_bootstrap: self.may_bootstrap };
         let mut logged_reason = String::new();
-        while self.raft.status().borrow().last_log_index.is_none() {
+        while self.monitor.raft.borrow().last_log_index.is_none() {
             let local = self.announcer.local_introduction();
             // An initial member that is also a peer is queried at its address in `--members`, which
             // comes last.
-            let others = self.peers.iter().chain(self.announcer.configured_members());
+            let others = self.peers.iter().chain(&self.announcer.configured_members);
             let others =
                 others.filter(|(number, _)| **number != node_number_from_raft_id(local.id));
             let responses = others.map(async |(number, member)| {
-                (
-                    *number,
-                    self.announcer
-                        .exchange_introductions(&member.raft_addr)
-                        .await
-                        .map_err(|e| e.to_string()),
-                )
+                let response = self.announcer.exchange_introductions(&member.raft_addr).await;
+                (*number, response.map_err(|error| error.to_string()))
             });
             let responses = futures::future::join_all(responses).await.into_iter().collect();
             let may_have_former_cluster = self.was_dialled_by_cluster(&responses)
                 || !self.has_listened_long_enough(&local, started_at);
-            let plan = match (
-                founder.next_step(&local, &responses, may_have_former_cluster),
-                self.announcer.unsupported_peer_message(),
-            ) {
-                (
-                    ClusterBootstrapStep::Bootstrap(_) | ClusterBootstrapStep::Wait(_),
-                    Some(refusal),
-                ) => ClusterBootstrapStep::Wait(refusal),
-                (plan, _) => plan,
+            let step = founder.next_step(&local, &responses, may_have_former_cluster);
+            let refusal = self.monitor.lock_table().unsupported_peer_message();
+            let plan = match (step, refusal) {
+                (step @ ClusterBootstrapStep::Join(_), _) | (step, None) => step,
+                (_, Some(refusal)) => ClusterBootstrapStep::Wait(refusal),
             };
             let reason = match plan {
                 ClusterBootstrapStep::Bootstrap(ids) => match self.bootstrap_cluster(&ids).await {
@@ -218,7 +207,7 @@ impl ClusterBootstrapTask {
                     match self.announcer.exchange_introductions(&address).await {
                         Ok(leader) => {
                             let advice = add_member_hint(&local, &leader);
-                            self.faults.set(ReadinessFault::NotMember, advice.clone());
+                            self.monitor.faults.set(ReadinessFault::NotMember, advice.clone());
                             advice.unwrap_or_else(|| {
                             "the cluster already exists: waiting for its leader to add this node".to_owned()
                         })
@@ -238,10 +227,10 @@ impl ClusterBootstrapTask {
     }
 
     async fn bootstrap_cluster(&self, ids: &BTreeSet<NodeId>) -> Result<(), MembershipChangeError> {
-        let configured = self.announcer.configured_members();
+        let configured = &self.announcer.configured_members;
         let members =
             ids.iter().map(|id| (*id, configured[&node_number_from_raft_id(*id)].clone()));
-        self.raft.initialize(members.collect()).await
+        self.monitor.peers.raft.initialize(members.collect()).await
     }
 
     /// Returns whether a node with a log has recently dialled this one.
@@ -249,9 +238,8 @@ impl ClusterBootstrapTask {
         let founders: BTreeSet<NodeId> =
             responses.values().flatten().map(|other| other.id).collect();
         let has_log = |id| !founders.contains(&id) && !self.announcer.is_newcomer(id);
-        self.transport
-            .time_since_inbound_connection(has_log)
-            .is_some_and(|silence| silence < FORMER_CLUSTER_LISTEN_PERIOD)
+        let silence = self.monitor.peers.transport.time_since_inbound_connection(has_log);
+        silence.is_some_and(|silence| silence < FORMER_CLUSTER_LISTEN_PERIOD)
     }
 
     /// Returns whether this node has listened long enough for a former cluster. That is necessary

@@ -4,7 +4,7 @@
 use crate::health::{peer_monitor::PeerMonitor, probe::HealthProbe};
 use blockraft_membership::{ClusterUsageByClients, NodeDiscoveryInfo};
 use blockraft_pipeline::peers::{
-    MalformedMessageError, PeerClient, PeerMessageKind, TypedPeerRequest, wire_messages,
+    MalformedMessageError, PeerMessageKind, TypedPeerRequest, wire_messages,
 };
 use blockraft_primitives::{NodeId, limits::JOINING_NODE_COUNT_MAX, node_number_from_raft_id};
 use blockraft_raft::{MemberAddresses, PeerHandlerError};
@@ -37,10 +37,9 @@ impl TypedPeerRequest for IntroductionRequest<'_> {
 /// those that have introduced themselves.
 #[derive(Debug)]
 pub struct PeerAddressAnnouncer {
-    peers: PeerClient,
-    monitor: Arc<PeerMonitor>,
+    pub(super) monitor: Arc<PeerMonitor>,
     /// The members in `--members`.
-    configured_members: BTreeMap<u64, MemberAddresses>,
+    pub(super) configured_members: BTreeMap<u64, MemberAddresses>,
     /// The addresses that this node listens at, if they name one host.
     listen_addresses: Option<MemberAddresses>,
     /// The addresses that nodes without a log have announced.
@@ -62,7 +61,6 @@ impl PeerAddressAnnouncer {
         split_brain_sender: watch::Sender<Option<NodeDiscoveryInfo>>,
     ) -> Self {
         Self {
-            peers: monitor.peers.clone(),
             monitor,
             configured_members,
             listen_addresses,
@@ -78,17 +76,12 @@ impl PeerAddressAnnouncer {
         *self.usage.lock() = usage;
     }
 
-    /// Returns the members in `--members`.
-    pub(crate) fn configured_members(&self) -> &BTreeMap<u64, MemberAddresses> {
-        &self.configured_members
-    }
-
     /// Returns the identity and cluster information that this node sends to others.
     pub(crate) fn local_introduction(&self) -> NodeDiscoveryInfo {
         // A peer would look the leader up in `members`, and dial an address from before a
         // relocation.
-        let has_former_addresses = self.peers.transport.dial_policy().only.is_some();
-        let status = self.peers.raft.status();
+        let has_former_addresses = self.monitor.peers.transport.dial_policy().only.is_some();
+        let status = self.monitor.peers.raft.status();
         let status = status.borrow();
         let members = status.members.iter().map(|m| (m.id, m.addresses.raft_addr.clone()));
         NodeDiscoveryInfo {
@@ -113,26 +106,20 @@ impl PeerAddressAnnouncer {
         &self,
         address: &str,
     ) -> io::Result<NodeDiscoveryInfo> {
-        let id = self.peers.transport.identify_node_at(address).await?;
+        let id = self.monitor.peers.transport.identify_node_at(address).await?;
         let local = self.local_introduction();
         if id == local.id {
             return Ok(local);
         }
-        self.peers.transport.set_address(id, address);
+        self.monitor.peers.transport.set_address(id, address);
         let request = IntroductionRequest(&local);
         // The probe records the node's release, so that an unsupported release is refused before it
         // becomes a member.
         let (response, _) = tokio::join!(
-            self.peers.request(id, &request),
+            self.monitor.peers.request(id, &request),
             self.monitor.probe(id, HealthProbe::default())
         );
         response.map_err(io::Error::other)
-    }
-
-    /// Returns the operator's message if a recently contacted node runs a release too old to share
-    /// a cluster with this one.
-    pub(crate) fn unsupported_peer_message(&self) -> Option<String> {
-        self.monitor.lock_table().unsupported_peer_message()
     }
 
     /// Responds to a node that introduces itself.

@@ -3,9 +3,8 @@
 
 use super::discovery_handshake::PeerAddressAnnouncer;
 use blockraft_membership::NodeDiscoveryInfo;
-use blockraft_pipeline::observe::{ActiveReadinessFaults, ReadinessFault};
+use blockraft_pipeline::observe::ReadinessFault;
 use blockraft_primitives::node_number_from_raft_id;
-use blockraft_raft::RaftNode;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::sleep;
 
@@ -17,12 +16,8 @@ const DISCOVERY_ROUND_DELAY: Duration = Duration::from_millis(750);
 /// The task that searches for the leader while this member has no contact with it.
 #[derive(Debug)]
 pub struct LeaderDiscoveryTask {
-    /// This member's Raft node.
-    pub raft: RaftNode,
     /// Exchanges introductions with other nodes.
     pub announcer: Arc<PeerAddressAnnouncer>,
-    /// The faults that keep this member unready.
-    pub faults: ActiveReadinessFaults,
     /// How long the leader may be silent before this member searches for it. A leader does not
     /// notify a member that it removes.
     pub leader_silence_max: Duration,
@@ -31,18 +26,19 @@ pub struct LeaderDiscoveryTask {
 impl LeaderDiscoveryTask {
     /// Runs the search for the leader until the future is dropped.
     pub async fn run(self) {
+        let monitor = &self.announcer.monitor;
         loop {
             sleep(LEADER_CONTACT_CHECK_INTERVAL).await;
-            if self.raft.last_log_index().is_none() {
+            if monitor.peers.raft.last_log_index().is_none() {
                 continue;
             }
             if !self.has_lost_contact() {
-                self.faults.set(ReadinessFault::NotMember, None);
+                monitor.faults.set(ReadinessFault::NotMember, None);
                 continue;
             }
             if let Some(leader) = self.find_leader().await {
                 let removal = removal_message(&self.announcer.local_introduction(), &leader);
-                if self.faults.set(ReadinessFault::NotMember, removal.clone()) {
+                if monitor.faults.set(ReadinessFault::NotMember, removal.clone()) {
                     tracing::error!("{}", removal.unwrap_or_default());
                 }
             }
@@ -51,9 +47,10 @@ impl LeaderDiscoveryTask {
     }
 
     fn has_lost_contact(&self) -> bool {
-        let status = self.raft.status().borrow().clone();
+        let raft = &self.announcer.monitor.peers.raft;
+        let status = raft.status().borrow().clone();
         let leader = status.leader.filter(|leader| *leader != status.id);
-        let silence = leader.and_then(|leader| self.raft.time_since_peer_contact().remove(&leader));
+        let silence = leader.and_then(|leader| raft.time_since_peer_contact().remove(&leader));
         status.is_isolated || silence.is_some_and(|silence| silence > self.leader_silence_max)
     }
 
@@ -61,7 +58,7 @@ impl LeaderDiscoveryTask {
     /// name. Returns the leader's response.
     async fn find_leader(&self) -> Option<NodeDiscoveryInfo> {
         let local = self.announcer.local_introduction();
-        let configured = self.announcer.configured_members().values().map(|m| &m.raft_addr);
+        let configured = self.announcer.configured_members.values().map(|m| &m.raft_addr);
         let others =
             local.members.iter().filter(|(id, _)| **id != local.id).map(|(_, address)| address);
         let addresses: BTreeSet<_> = others.chain(configured).collect();

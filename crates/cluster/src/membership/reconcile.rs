@@ -9,10 +9,9 @@ use blockraft_membership::{
     AutomaticMembershipChange, RejoinDecision, decide_rejoin, is_member_unresponsive,
     next_membership_change,
 };
+use blockraft_pipeline::peers::PeerClient;
 use blockraft_primitives::{NodeId, node_number_from_raft_id};
-use blockraft_raft::{
-    MembershipChangeError, PeerTransport, RaftMemberStatus, RaftNode, RaftStatus,
-};
+use blockraft_raft::{MembershipChangeError, RaftMemberStatus, RaftStatus};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -26,8 +25,7 @@ const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// The task that reconciles the membership while this member leads.
 #[derive(Debug)]
 pub struct MembershipReconciler {
-    raft: RaftNode,
-    transport: PeerTransport,
+    peers: PeerClient,
     announcer: Arc<PeerAddressAnnouncer>,
     /// Members that were found at their address in the membership, although `--members` names
     /// another one.
@@ -38,14 +36,10 @@ pub struct MembershipReconciler {
 
 impl MembershipReconciler {
     /// Creates the task, which does nothing until [`Self::run`] is called.
-    pub fn new(
-        raft: RaftNode,
-        transport: PeerTransport,
-        announcer: Arc<PeerAddressAnnouncer>,
-    ) -> Self {
+    pub fn new(announcer: Arc<PeerAddressAnnouncer>) -> Self {
+        let peers = announcer.monitor.peers.clone();
         Self {
-            raft,
-            transport,
+            peers,
             announcer,
             verified_addresses: BTreeSet::new(),
             logged_refusals: BTreeMap::new(),
@@ -56,7 +50,7 @@ impl MembershipReconciler {
     pub async fn run(mut self) {
         loop {
             sleep(RECONCILE_INTERVAL).await;
-            let status = self.raft.status().borrow().clone();
+            let status = self.peers.raft.status().borrow().clone();
             if !status.is_leader() || status.is_isolated {
                 self.verified_addresses.clear();
                 continue;
@@ -73,10 +67,10 @@ impl MembershipReconciler {
         match next_membership_change(&status.membership_view()) {
             Some(AutomaticMembershipChange::LeaveJointConsensus) => {
                 tracing::info!("completing an interrupted membership change");
-                return wait_for_commit(self.raft.complete_membership_change()).await;
+                return wait_for_commit(self.peers.raft.complete_membership_change()).await;
             }
             Some(AutomaticMembershipChange::ReplaceVoter { id, replaces }) => {
-                wait_for_commit(self.raft.promote_learner(id, replaces)).await?;
+                wait_for_commit(self.peers.raft.promote_learner(id, replaces)).await?;
                 tracing::info!(
                     node = node_number_from_raft_id(id),
                     "member has caught up and is promoted to voter"
@@ -99,7 +93,7 @@ impl MembershipReconciler {
         member: &RaftMemberStatus,
     ) -> Result<(), MembershipChangeError> {
         let configured =
-            self.announcer.configured_members().get(&node_number_from_raft_id(member.id));
+            self.announcer.configured_members.get(&node_number_from_raft_id(member.id));
         let configured =
             configured.filter(|_| !self.verified_addresses.contains(&member.id)).cloned();
         let expected = self.announcer.take_moved_address(member.id).or_else(|| configured.clone());
@@ -107,16 +101,17 @@ impl MembershipReconciler {
         else {
             return Ok(());
         };
+        let PeerClient { raft, transport, .. } = &self.peers;
         let is_at = async |address: &str| {
-            self.transport.identify_node_at(address).await.is_ok_and(|found| found == member.id)
+            transport.identify_node_at(address).await.is_ok_and(|found| found == member.id)
         };
-        let is_former = self.transport.dial_policy().former.contains(&member.addresses.raft_addr);
+        let is_former = transport.dial_policy().former.contains(&member.addresses.raft_addr);
         if is_at(&member.addresses.raft_addr).await {
             self.verified_addresses.insert(member.id);
         } else if (is_former && configured.as_ref() == Some(&expected))
             || is_at(&expected.raft_addr).await
         {
-            wait_for_commit(self.raft.update_member_addresses(member.id, expected.clone())).await?;
+            wait_for_commit(raft.update_member_addresses(member.id, expected.clone())).await?;
             let address = &expected.raft_addr;
             tracing::info!(
                 node = node_number_from_raft_id(member.id),
@@ -161,7 +156,8 @@ impl MembershipReconciler {
                     }
                 }
                 RejoinDecision::AddLearner { replaces } => {
-                    wait_for_commit(self.raft.add_learner(found.id, addresses, replaces)).await?;
+                    wait_for_commit(self.peers.raft.add_learner(found.id, addresses, replaces))
+                        .await?;
                     self.announcer.forget_newcomer(found.id);
                     self.logged_refusals.remove(&number);
                     tracing::info!(

@@ -6,14 +6,13 @@
 //! querying while it is the only member. If it finds a cluster that takes precedence, it abandons
 //! its own chain and joins, unless a client has used that chain.
 
-use super::discovery_handshake::PeerAddressAnnouncer;
-use crate::membership::error::ChainAbandoned;
+use super::{discovery_handshake::PeerAddressAnnouncer, error::ChainAbandoned};
+use crate::health::{PeerMonitor, diverged_chain_removal::wait_until_chain_can_retire};
 use blockraft_membership::{
     ClientActivityCounters, ClusterUsageByClients, NodeDiscoveryInfo, SplitBrainResolver,
     SplitBrainSearchOutcome,
 };
-use blockraft_pipeline::observe::{ActiveReadinessFaults, ReadinessFault};
-use blockraft_raft::RaftStatus;
+use blockraft_pipeline::observe::ReadinessFault;
 use blockraft_replica::BlockProposer;
 use blockraft_storage::Store;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -27,22 +26,18 @@ const SPLIT_BRAIN_SEARCH_INTERVAL_MAX: Duration = Duration::from_secs(4);
 /// The task that detects a split brain by searching for a second cluster of the same name.
 #[derive(Debug)]
 pub struct SplitBrainDetector {
-    /// This member's store.
-    pub store: Store,
+    /// This member's chain, Raft node, connections and faults.
+    pub monitor: Arc<PeerMonitor>,
     /// Exchanges introductions with other nodes.
     pub announcer: Arc<PeerAddressAnnouncer>,
     /// The addresses of the other members in `--members`, and of those that a restored backup
     /// names.
     pub addresses: BTreeSet<String>,
-    /// Raft's current role, term and members.
-    pub raft: watch::Receiver<RaftStatus>,
     /// The activity counters up to which no client has used the chain; `None` if the chain must
     /// never be abandoned.
     pub unused_at: Option<ClientActivityCounters>,
     /// A node of another cluster that has introduced itself, and whose cluster has this machine.
     pub rival_introduction: watch::Receiver<Option<NodeDiscoveryInfo>>,
-    /// The faults that keep this member unready.
-    pub faults: ActiveReadinessFaults,
 }
 
 impl SplitBrainDetector {
@@ -52,7 +47,7 @@ impl SplitBrainDetector {
         if !self.addresses.is_empty() && self.announcer.local_introduction().is_single_member() {
             let text = "this node is its cluster's only member, and is checking that no other \
                         known address belongs to an existing cluster before it serves clients";
-            self.faults.set(ReadinessFault::SplitBrainCheckPending, Some(text.to_owned()));
+            self.monitor.faults.set(ReadinessFault::SplitBrainCheckPending, Some(text.to_owned()));
         }
         self.publish_usage();
     }
@@ -67,17 +62,15 @@ impl SplitBrainDetector {
             match member.finish_search(&self.announcer.local_introduction(), &others) {
                 SplitBrainSearchOutcome::YieldToPeerCluster { peer_number } => break peer_number,
                 SplitBrainSearchOutcome::WaitForPeerLeader { peer_number } => {
-                    self.faults.set(
-                        ReadinessFault::SplitBrain,
-                        Some(leaderless_rival_message(peer_number)),
-                    );
+                    let message = leaderless_rival_message(peer_number);
+                    self.monitor.faults.set(ReadinessFault::SplitBrain, Some(message));
                 }
                 SplitBrainSearchOutcome::SearchAgain => {
-                    self.faults.set(ReadinessFault::SplitBrain, None);
+                    self.monitor.faults.set(ReadinessFault::SplitBrain, None);
                 }
                 SplitBrainSearchOutcome::ServeClients => {
-                    self.faults.set(ReadinessFault::SplitBrain, None);
-                    self.faults.set(ReadinessFault::SplitBrainCheckPending, None);
+                    self.monitor.faults.set(ReadinessFault::SplitBrain, None);
+                    self.monitor.faults.set(ReadinessFault::SplitBrainCheckPending, None);
                     self.publish_usage();
                     interval = (2 * interval).min(SPLIT_BRAIN_SEARCH_INTERVAL_MAX);
                 }
@@ -110,22 +103,19 @@ impl SplitBrainDetector {
              its cluster, to which node {rival} belongs"
         );
         // From now on this chain takes no transaction.
-        self.faults.set(ReadinessFault::SplitBrain, Some(diagnosis.clone()));
+        self.monitor.faults.set(ReadinessFault::SplitBrain, Some(diagnosis.clone()));
         self.publish_usage();
         // After a crash, acknowledged transactions may be only in the log.
-        let last = self.raft.borrow().last_log_index;
-        if self.raft.wait_for(|status| status.applied_index >= last).await.is_err() {
+        let mut raft = self.monitor.raft.clone();
+        let last = raft.borrow().last_log_index;
+        if raft.wait_for(|status| status.applied_index >= last).await.is_err() {
             self.unused_at = None;
         }
         self.publish_usage();
         match self.unused_at {
             Some(unused_at) => {
-                crate::health::diverged_chain_removal::wait_until_chain_can_retire(
-                    &self.store,
-                    &self.faults,
-                    &diagnosis,
-                )
-                .await;
+                let PeerMonitor { chain, faults, .. } = &*self.monitor;
+                wait_until_chain_can_retire(&chain.store, faults, &diagnosis).await;
                 tracing::warn!(
                     "{diagnosis}: no client has used the local chain, so it is given up and this node rejoins the cluster"
                 );
@@ -134,16 +124,17 @@ impl SplitBrainDetector {
             None => {
                 let advice = format!("{diagnosis}: {}", ChainAbandoned::REJOIN_HINT);
                 tracing::error!("{advice}");
-                self.faults.set(ReadinessFault::SplitBrain, Some(advice));
+                self.monitor.faults.set(ReadinessFault::SplitBrain, Some(advice));
                 std::future::pending().await
             }
         }
     }
 
     fn publish_usage(&mut self) {
-        self.unused_at = self.unused_at.and_then(|mark| advance_mark_if_unused(mark, &self.store));
-        let is_held = self.faults.contains(ReadinessFault::SplitBrainCheckPending)
-            || self.faults.contains(ReadinessFault::SplitBrain);
+        let PeerMonitor { chain, faults, .. } = &*self.monitor;
+        self.unused_at = self.unused_at.and_then(|mark| advance_mark_if_unused(mark, &chain.store));
+        let is_held = faults.contains(ReadinessFault::SplitBrainCheckPending)
+            || faults.contains(ReadinessFault::SplitBrain);
         self.announcer
             .set_usage(ClusterUsageByClients { is_held, is_unused: self.unused_at.is_some() });
     }

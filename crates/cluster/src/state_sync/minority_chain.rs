@@ -9,35 +9,20 @@ use crate::{
 };
 use alloy_eips::Encodable2718;
 use alloy_primitives::hex;
-use blockraft_pipeline::{
-    chain::ReplicatedChain,
-    observe::{ActiveReadinessFaults, ReadinessFault},
-};
+use blockraft_pipeline::{chain::ReplicatedChain, observe::ReadinessFault};
 use blockraft_primitives::{NodeId, Transaction, node_number_from_raft_id};
 use blockraft_storage::StorageError;
-use std::sync::Arc;
 
 /// Size of the evidence file (the saved transactions of an abandoned chain), in bytes, after which
 /// no further transaction is saved.
 const TX_EVIDENCE_BYTES_MAX: usize = 64 << 20;
 
-/// The task that stops the node once a majority of the voters is found to hold another chain.
-#[derive(Debug)]
-pub struct MinorityChainShutdownTask {
-    /// This member's chain.
-    pub chain: Arc<ReplicatedChain>,
-    /// The latest responses of the other members.
-    pub monitor: Arc<PeerMonitor>,
-    /// The faults that keep this member unready.
-    pub faults: ActiveReadinessFaults,
-}
-
-impl MinorityChainShutdownTask {
-    /// Completes with the error that stops the node. An imported chain is never abandoned, because
-    /// it may be the only copy.
-    pub async fn run(self) -> ChainAbandoned {
+impl PeerMonitor {
+    /// Completes with the error that stops the node, once a majority of the voters is found to hold
+    /// another chain. An imported chain is never abandoned, because it may be the only copy.
+    pub async fn abandon_minority_chain(&self) -> ChainAbandoned {
         let leader = self.wait_until_outvoted().await;
-        let common = self.monitor.last_common_block(leader, &self.chain.store).await;
+        let common = self.last_common_block(leader, &self.chain.store).await;
         let from = common.unwrap_or_else(|| oldest_compared_block(&self.chain.store)) + 1;
         let chain = self.chain.clone();
         let saved =
@@ -67,7 +52,7 @@ impl MinorityChainShutdownTask {
     /// aside. Returns a member of the majority.
     async fn wait_until_outvoted(&self) -> NodeId {
         let store = &self.chain.store;
-        let mut outvoted_by = self.monitor.outvoted_by.subscribe();
+        let mut outvoted_by = self.outvoted_by.subscribe();
         loop {
             outvoted_by.changed().await.expect("the monitor has the sender");
             let verdict = *outvoted_by.borrow_and_update();

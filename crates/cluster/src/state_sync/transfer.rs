@@ -11,15 +11,14 @@ use crate::health::{
 use blockraft_api::ClusterStatus;
 use blockraft_pipeline::{
     ChainError,
-    observe::{ActiveReadinessFaults, ReadinessFault},
+    observe::ReadinessFault,
     peers::{PeerStateSource, fetch_transfer_part},
     replicate::{ChainRaftApplication, VerifiedReplacementState},
     state_root,
 };
 use blockraft_primitives::{NodeId, RaftLogPosition, node_number_from_raft_id};
 use blockraft_raft::{
-    DownloadedStateSnapshot, PeerTransport, RaftStateTransferStatus, RaftStatus,
-    StateTransferHandle, TaskSpawner,
+    DownloadedStateSnapshot, RaftStateTransferStatus, StateTransferHandle, TaskSpawner,
 };
 use blockraft_storage::{
     StorageError, Store,
@@ -59,12 +58,6 @@ pub struct StateTransferTask {
     pub application: Arc<ChainRaftApplication>,
     /// Receives the leader's offers, and reports progress to Raft.
     pub transfer: StateTransferHandle,
-    /// Raft's current role, term and members.
-    pub raft: watch::Receiver<RaftStatus>,
-    /// The faults that keep this member unready.
-    pub faults: ActiveReadinessFaults,
-    /// The connections to other members.
-    pub transport: PeerTransport,
     /// Spawns tasks that end with the node.
     pub spawner: TaskSpawner,
     /// The latest responses of the other members.
@@ -152,7 +145,7 @@ impl StateTransferTask {
         if self.transfer.is_needed() {
             return self.transfer.donors();
         }
-        let raft = self.raft.borrow();
+        let raft = self.monitor.raft.borrow();
         let mut donors: Vec<NodeId> = raft.members.iter().map(|member| member.id).collect();
         donors.retain(|id| node_number_from_raft_id(*id) != node_number_from_raft_id(raft.id));
         donors.sort_by_key(|id| Some(*id) == raft.leader);
@@ -213,8 +206,9 @@ impl StateTransferTask {
     /// Returns the chain summary of each member that could serve the state and responds, with the
     /// leader last. The request also suspends the pruning of their history.
     async fn fetch_donor_summaries(&self) -> Vec<(NodeId, DonorChainSummary)> {
+        let transport = &self.monitor.peers.transport;
         let fetch_summary = |donor| async move {
-            match fetch_transfer_part(&self.transport, donor, StateTransferRequest::Summary).await {
+            match fetch_transfer_part(transport, donor, StateTransferRequest::Summary).await {
                 Ok(StateTransferPart::Summary(summary)) => Some((donor, summary)),
                 _ => None,
             }
@@ -355,10 +349,10 @@ impl StateTransferTask {
             if !session.awaits_operator.swap(true, Ordering::Relaxed) {
                 tracing::error!("{text}");
             }
-            self.faults.set(ReadinessFault::StateTransferPending, Some(text));
+            self.monitor.faults.set(ReadinessFault::StateTransferPending, Some(text));
             self.block_on(async { sleep(TRANSFER_RETRY_INTERVAL).await })?;
         }
-        self.faults.set(ReadinessFault::StateTransferPending, self.gap_fault());
+        self.monitor.faults.set(ReadinessFault::StateTransferPending, self.gap_fault());
         Ok(())
     }
 
@@ -534,7 +528,11 @@ impl StateTransferTask {
     }
 
     fn donor_source(&self, donor: NodeId) -> PeerStateSource {
-        PeerStateSource::new(self.transport.clone(), donor, self.spawner.shutdown.clone())
+        PeerStateSource::new(
+            self.monitor.peers.transport.clone(),
+            donor,
+            self.spawner.shutdown.clone(),
+        )
     }
 
     fn store(&self) -> &Store {
@@ -561,14 +559,14 @@ impl StateTransferTask {
     }
 
     fn report_status(&self, status: Option<RaftStateTransferStatus>) {
-        self.faults.set(ReadinessFault::StateTransferPending, self.gap_fault());
+        self.monitor.faults.set(ReadinessFault::StateTransferPending, self.gap_fault());
         self.publish_status(status);
     }
 
     fn report_full_disk(&self, percent: u8, error: &ChainError) {
         let fault =
             format!("this member's disk has no room for the state that it is downloading: {error}");
-        self.faults.set(ReadinessFault::StateTransferPending, Some(fault));
+        self.monitor.faults.set(ReadinessFault::StateTransferPending, Some(fault));
         self.publish_status(Some(RaftStateTransferStatus::WaitsForSpace { percent }));
     }
 

@@ -23,7 +23,7 @@ use blockraft_cluster::{
         PeerAddressAnnouncer, SplitBrainDetector, is_cluster_built_chain,
     },
     settings::SettingsService,
-    state_sync::{MinorityChainShutdownTask, StateTransferTask, record_leaderships},
+    state_sync::{StateTransferTask, record_leaderships},
 };
 use blockraft_execution::TxTimeoutWatchdog;
 use blockraft_external_blocks::{
@@ -200,9 +200,6 @@ impl TaskLauncher<'_> {
         let task = StateTransferTask {
             application: consensus.application.clone(),
             transfer: self.peers.raft.state_transfer(),
-            raft: self.peers.raft.status(),
-            faults: self.faults.clone(),
-            transport: self.peers.transport.clone(),
             spawner: self.spawner.clone(),
             monitor: self.monitor.clone(),
         };
@@ -218,7 +215,6 @@ impl TaskLauncher<'_> {
         restored: Option<&RestoredChainMarker>,
     ) -> (Arc<PeerAddressAnnouncer>, SplitBrainDetector) {
         let options = &self.config.raft;
-        let PeerClient { raft, transport, .. } = self.peers;
         let (split_brain_sender, split_brain_receiver) = watch::channel(None);
         let configured = options.members.iter().cloned().collect();
         let announcer = PeerAddressAnnouncer::new(
@@ -229,22 +225,17 @@ impl TaskLauncher<'_> {
         );
         let announcer = Arc::new(announcer);
         let bootstrap = ClusterBootstrapTask {
-            raft: raft.clone(),
-            transport: transport.clone(),
+            monitor: self.monitor.clone(),
             announcer: announcer.clone(),
-            faults: self.faults.clone(),
             peers: options.peers.iter().cloned().collect(),
             may_bootstrap: options.bootstrap,
             is_standalone: options.is_standalone || self.kind.mode == MemberMode::ReadOnly,
         };
         spawn_guarded(self.spawner, "founding task", bootstrap.run());
-        let reconcile =
-            MembershipReconciler::new(raft.clone(), transport.clone(), announcer.clone());
+        let reconcile = MembershipReconciler::new(announcer.clone());
         spawn_guarded(self.spawner, "membership task", reconcile.run());
         let leader_discovery = LeaderDiscoveryTask {
-            raft: raft.clone(),
             announcer: announcer.clone(),
-            faults: self.faults.clone(),
             leader_silence_max: Duration::from_millis(2 * options.election_timeout_ms),
         };
         spawn_guarded(self.spawner, "leader discovery task", leader_discovery.run());
@@ -260,13 +251,11 @@ impl TaskLauncher<'_> {
             }),
         };
         let mut split_brain = SplitBrainDetector {
-            raft: raft.status(),
-            store: self.chain.store.clone(),
+            monitor: self.monitor.clone(),
             announcer: announcer.clone(),
             addresses: self.known_peer_addresses(restored),
             unused_at: unused_at.filter(|_| self.kind.builds_all_blocks()),
             rival_introduction: split_brain_receiver,
-            faults: self.faults.clone(),
         };
         split_brain.block_clients_until_checked();
         (announcer, split_brain)
@@ -314,16 +303,12 @@ impl TaskLauncher<'_> {
         &self,
         split_brain: SplitBrainDetector,
     ) -> oneshot::Receiver<ChainAbandoned> {
-        let outvoted = MinorityChainShutdownTask {
-            chain: self.chain.clone(),
-            monitor: self.monitor.clone(),
-            faults: self.faults.clone(),
-        };
+        let monitor = self.monitor.clone();
         let (failed, failure) = oneshot::channel();
         spawn_guarded(self.spawner, "split-brain detection task", async move {
             let error = tokio::select! {
                 error = split_brain.run() => error,
-                error = outvoted.run() => error,
+                error = monitor.abandon_minority_chain() => error,
             };
             // Without a receiver the node is stopping already.
             let _ = failed.send(error);
@@ -335,16 +320,12 @@ impl TaskLauncher<'_> {
     /// its cluster status.
     fn start_status(&self) -> watch::Receiver<ClusterStatus> {
         let (status_sender, cluster) = ClusterStatusTask::channel();
+        let number = node_number_from_raft_id(self.peers.local_id());
         let status = ClusterStatusTask {
-            chain: self.chain.clone(),
-            faults: self.faults.clone(),
             monitor: self.monitor.clone(),
             status_sender,
             follow_lag_max: self.config.follow_chain.lag_max,
-            bootstraps_without_peers: self
-                .config
-                .raft
-                .bootstraps_without_peers(node_number_from_raft_id(self.peers.local_id())),
+            bootstraps_without_peers: self.config.raft.bootstraps_without_peers(number),
         };
         self.spawner.spawn_critical("status task", status.run());
         cluster
@@ -352,10 +333,7 @@ impl TaskLauncher<'_> {
 
     /// Starts the task that decides whether this member may lead.
     fn start_fitness(&self, persistence: &Arc<PersistenceService>) -> Arc<LeaderFitness> {
-        let monitor = self.monitor.clone();
-        let faults = self.faults.clone();
-        let fitness =
-            Arc::new(LeaderFitness::new(self.chain.clone(), persistence.clone(), monitor, faults));
+        let fitness = Arc::new(LeaderFitness::new(persistence.clone(), self.monitor.clone()));
         self.spawner.spawn_critical("fitness task", fitness.clone().run());
         fitness
     }
