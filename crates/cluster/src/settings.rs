@@ -20,8 +20,8 @@ use blockraft_pipeline::{
     chain::{ReplicatedChain, missing_system_contracts},
     clock,
     peers::{
-        LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient, PeerMessageKind,
-        PeerRequestError, TypedPeerRequest, wire_messages,
+        JsonPeerRequest, LeaderRequest, LeaderRequestError, PeerClient, PeerMessageKind,
+        PeerRequestError, wire_messages,
     },
 };
 use blockraft_primitives::{
@@ -81,20 +81,12 @@ enum ForwardedSettingsRequest {
     Set(SettingsChange),
 }
 
-impl TypedPeerRequest for ForwardedSettingsRequest {
+impl JsonPeerRequest for ForwardedSettingsRequest {
     const KIND: PeerMessageKind = PeerMessageKind::Settings;
     type Response = SettingsCommandResponse;
 
     fn timeout(&self) -> Duration {
         2 * CHANGE_COMMIT_TIMEOUT
-    }
-
-    fn encode(&self) -> Bytes {
-        wire_messages::to_json(self)
-    }
-
-    fn decode_response(bytes: Bytes) -> Result<SettingsCommandResponse, MalformedMessageError> {
-        wire_messages::from_json(&bytes)
     }
 }
 
@@ -656,6 +648,7 @@ fn old_release_reason(number: u64, missing: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use blockraft_pipeline::peers::TypedPeerRequest;
 
     #[test]
     fn settings_wire_format_is_stable() {

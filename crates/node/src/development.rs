@@ -14,8 +14,8 @@ use blockraft_pipeline::{
     chain::ReplicatedChain,
     clock::BlockTimestampClock,
     peers::{
-        LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient, PeerMessageKind,
-        TypedPeerRequest, can_replicate, wire_messages,
+        JsonPeerRequest, LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient,
+        PeerMessageKind, can_replicate, wire_messages,
     },
 };
 use blockraft_primitives::{
@@ -51,22 +51,15 @@ pub(crate) enum DevCommandLeaderResponse {
 }
 
 /// Asks the leader to log a test method's command.
+#[derive(Serialize)]
 struct DevCommandRequest<'a>(&'a DevelopmentCommand);
 
-impl TypedPeerRequest for DevCommandRequest<'_> {
+impl JsonPeerRequest for DevCommandRequest<'_> {
     const KIND: PeerMessageKind = PeerMessageKind::Development;
     type Response = DevCommandLeaderResponse;
 
     fn timeout(&self) -> Duration {
         Duration::from_millis(NO_LEADER_TIMEOUT_MS)
-    }
-
-    fn encode(&self) -> Bytes {
-        wire_messages::to_json(self.0)
-    }
-
-    fn decode_response(bytes: Bytes) -> Result<DevCommandLeaderResponse, MalformedMessageError> {
-        wire_messages::from_json(&bytes)
     }
 }
 
@@ -239,6 +232,7 @@ impl DevCommandService {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use blockraft_pipeline::peers::TypedPeerRequest;
 
     #[test]
     fn dev_command_wire_format_is_stable() {

@@ -21,4 +21,6 @@ pub use request_deadline::{PeerDeadlineMessage, encode_clock_response};
 pub use state_download::{PeerStateSource, StateDownloadError, fetch_transfer_part};
 pub(crate) use typed_requests::TxAdmissionResultsFuture;
 pub use typed_requests::{TxAdmissionConditions, serve_proposal};
-pub use wire_messages::{MalformedMessageError, PeerMessageKind, TypedPeerRequest};
+pub use wire_messages::{
+    JsonPeerRequest, MalformedMessageError, PeerMessageKind, TypedPeerRequest,
+};

@@ -10,8 +10,7 @@ use crate::health::{
 };
 use blockraft_api::ClusterStatus;
 use blockraft_pipeline::peers::{
-    LeaderRequest, LeaderRequestError, MalformedMessageError, PeerClient, PeerMessageKind,
-    TypedPeerRequest, wire_messages,
+    JsonPeerRequest, LeaderRequest, LeaderRequestError, PeerClient, PeerMessageKind, wire_messages,
 };
 use blockraft_primitives::{
     NodeId,
@@ -87,7 +86,7 @@ const PROMOTION_WAIT_MAX: Duration = Duration::from_millis(LEARNER_PROMOTION_WAI
 /// The interval between the checks of a command that waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-impl TypedPeerRequest for MembershipCommand {
+impl JsonPeerRequest for MembershipCommand {
     const KIND: PeerMessageKind = PeerMessageKind::Membership;
     type Response = MembershipCommandResponse;
 
@@ -96,14 +95,6 @@ impl TypedPeerRequest for MembershipCommand {
             Self::Promote { .. } => PROMOTION_WAIT_MAX + 2 * CHANGE_COMMIT_TIMEOUT,
             _ => 2 * CHANGE_COMMIT_TIMEOUT,
         }
-    }
-
-    fn encode(&self) -> Bytes {
-        wire_messages::to_json(self)
-    }
-
-    fn decode_response(bytes: Bytes) -> Result<MembershipCommandResponse, MalformedMessageError> {
-        wire_messages::from_json(&bytes)
     }
 }
 

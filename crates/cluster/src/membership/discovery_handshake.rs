@@ -3,9 +3,7 @@
 
 use crate::health::{peer_monitor::PeerMonitor, probe::HealthProbe};
 use blockraft_membership::{ClusterUsageByClients, NodeDiscoveryInfo};
-use blockraft_pipeline::peers::{
-    MalformedMessageError, PeerMessageKind, TypedPeerRequest, wire_messages,
-};
+use blockraft_pipeline::peers::{JsonPeerRequest, PeerMessageKind, wire_messages};
 use blockraft_primitives::{NodeId, limits::JOINING_NODE_COUNT_MAX, node_number_from_raft_id};
 use blockraft_raft::{MemberAddresses, PeerHandlerError};
 use bytes::Bytes;
@@ -14,22 +12,15 @@ use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
 /// Introduces this node to another, which responds with its own introduction.
+#[derive(serde::Serialize)]
 struct IntroductionRequest<'a>(&'a NodeDiscoveryInfo);
 
-impl TypedPeerRequest for IntroductionRequest<'_> {
+impl JsonPeerRequest for IntroductionRequest<'_> {
     const KIND: PeerMessageKind = PeerMessageKind::Introduction;
     type Response = NodeDiscoveryInfo;
 
     fn timeout(&self) -> Duration {
         Duration::from_secs(1)
-    }
-
-    fn encode(&self) -> Bytes {
-        wire_messages::to_json(self.0)
-    }
-
-    fn decode_response(bytes: Bytes) -> Result<NodeDiscoveryInfo, MalformedMessageError> {
-        wire_messages::from_json(&bytes)
     }
 }
 
@@ -172,6 +163,7 @@ impl PeerAddressAnnouncer {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use blockraft_pipeline::peers::TypedPeerRequest;
 
     #[test]
     fn peer_discovery_message_wire_format_is_stable() {

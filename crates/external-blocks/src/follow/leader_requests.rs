@@ -1,9 +1,7 @@
 //! The requests that members send to the leader of a following cluster, and their responses.
 
 use alloy_primitives::{B256, Bytes};
-use blockraft_pipeline::peers::{
-    LeaderRequest, MalformedMessageError, PeerMessageKind, TypedPeerRequest, wire_messages,
-};
+use blockraft_pipeline::peers::{JsonPeerRequest, LeaderRequest, PeerMessageKind};
 use blockraft_upstream::{UpstreamCall, UpstreamRpcError};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -75,7 +73,7 @@ pub struct ChainTakeOverReport {
     pub not_carried: Vec<String>,
 }
 
-impl TypedPeerRequest for FollowModeLeaderRequest {
+impl JsonPeerRequest for FollowModeLeaderRequest {
     const KIND: PeerMessageKind = PeerMessageKind::Follow;
     type Response = FollowModeLeaderResponse;
 
@@ -85,16 +83,6 @@ impl TypedPeerRequest for FollowModeLeaderRequest {
             Self::Ask(_) | Self::BadBlock => UPSTREAM_READ_TIMEOUT,
             Self::TakeOver(_) => TAKE_OVER_TIMEOUT,
         }
-    }
-
-    fn encode(&self) -> bytes::Bytes {
-        wire_messages::to_json(self)
-    }
-
-    fn decode_response(
-        bytes: bytes::Bytes,
-    ) -> Result<FollowModeLeaderResponse, MalformedMessageError> {
-        wire_messages::from_json(&bytes)
     }
 }
 
@@ -109,6 +97,7 @@ impl LeaderRequest for FollowModeLeaderRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use blockraft_pipeline::peers::{TypedPeerRequest, wire_messages};
 
     #[test]
     fn upstream_sync_message_wire_format_is_stable() {

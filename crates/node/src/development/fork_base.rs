@@ -6,8 +6,8 @@ use alloy_primitives::U64;
 use blockraft_pipeline::{
     chain::ReplicatedChain,
     peers::{
-        LeaderRequest, MalformedMessageError, PeerClient, PeerMessageKind, TypedPeerRequest,
-        wire_messages,
+        JsonPeerRequest, LeaderRequest, MalformedMessageError, PeerClient, PeerMessageKind,
+        TypedPeerRequest, wire_messages,
     },
 };
 use blockraft_primitives::{
@@ -65,22 +65,15 @@ impl LeaderRequest for LogBaseValuesRequest {
 }
 
 /// A request to another member to send these calls to its upstream.
+#[derive(serde::Serialize)]
 struct UpstreamRelayRequest(Vec<UpstreamCall>);
 
-impl TypedPeerRequest for UpstreamRelayRequest {
+impl JsonPeerRequest for UpstreamRelayRequest {
     const KIND: PeerMessageKind = PeerMessageKind::Upstream;
     type Response = Vec<UpstreamCallResult>;
 
     fn timeout(&self) -> Duration {
         RELAY_TIMEOUT
-    }
-
-    fn encode(&self) -> Bytes {
-        wire_messages::to_json(&self.0)
-    }
-
-    fn decode_response(bytes: Bytes) -> Result<Vec<UpstreamCallResult>, MalformedMessageError> {
-        wire_messages::from_json(&bytes)
     }
 }
 

@@ -88,6 +88,34 @@ pub trait TypedPeerRequest: Sync {
     fn decode_response(bytes: Bytes) -> Result<Self::Response, MalformedMessageError>;
 }
 
+/// A [`TypedPeerRequest`] that is encoded as JSON, as is its response.
+pub trait JsonPeerRequest: Serialize + Sync {
+    /// The message kind, which selects the responding service.
+    const KIND: PeerMessageKind;
+    /// The decoded response.
+    type Response: DeserializeOwned + Send;
+
+    /// Returns how long to wait for the response.
+    fn timeout(&self) -> Duration;
+}
+
+impl<R: JsonPeerRequest> TypedPeerRequest for R {
+    const KIND: PeerMessageKind = <R as JsonPeerRequest>::KIND;
+    type Response = <R as JsonPeerRequest>::Response;
+
+    fn timeout(&self) -> Duration {
+        JsonPeerRequest::timeout(self)
+    }
+
+    fn encode(&self) -> Bytes {
+        to_json(self)
+    }
+
+    fn decode_response(bytes: Bytes) -> Result<Self::Response, MalformedMessageError> {
+        from_json(&bytes)
+    }
+}
+
 /// The error for bytes that do not decode as the expected message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]

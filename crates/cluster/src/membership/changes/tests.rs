@@ -1,5 +1,6 @@
 use super::*;
 use crate::health::probe::ReadinessReport;
+use blockraft_pipeline::peers::TypedPeerRequest;
 use blockraft_raft::{RaftMemberStatus, RaftRole};
 
 /// Node 1 leads; 2 and 3 vote, but 3 does not respond; 4 does not vote yet and has half of the
