@@ -11,7 +11,7 @@ use crate::{
     config::NodeServicesConfig,
     error::{DevelopmentCommandError, NodeError},
 };
-use background_tasks::NodeTaskHandles;
+use background_tasks::{NodeTaskHandles, TaskFailures};
 use blockraft_api::{AllowlistBackend, ClusterStatus, EngineApiCall, ForkOpener, RpcContext};
 use blockraft_external_blocks::{engine::EngineApiTask, follow::UpstreamSources};
 use blockraft_pipeline::{chain::ReplicatedChain, observe::telemetry, pick::BlockBuilder};
@@ -22,12 +22,13 @@ use blockraft_primitives::{
 use blockraft_raft::TaskSpawner;
 use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
+use peer_handler::PeerRequestRouter;
 use raft::RaftService;
 use std::{fmt, sync::Arc, time::Duration};
 use storage::BlockPersistenceHandle;
 use tokio::sync::{mpsc, watch};
 
-pub use peer_handler::ForwardedCallHandler;
+pub use background_tasks::ForwardedCallHandler;
 
 /// How long a stopping leader waits for its leadership transfer. If all members stop at once, the
 /// transfer never completes.
@@ -46,7 +47,8 @@ const READY_TIMEOUT_SECONDS: u64 = 30;
 pub struct NodeServices {
     builder: Arc<BlockBuilder>,
     chain: Arc<ReplicatedChain>,
-    tasks: NodeTaskHandles,
+    tasks: Arc<NodeTaskHandles>,
+    failures: TaskFailures,
     spawner: TaskSpawner,
     persister: BlockPersistenceHandle,
     metrics: PrometheusHandle,
@@ -75,16 +77,11 @@ impl NodeServices {
         let kind = config.chain_kind(&chain.store);
         let sources = UpstreamSources::open(&config.follow_chain, kind, &chain).await?;
         let persister = BlockPersistenceHandle::start(&config, &chain)?;
-        let consensus =
-            RaftService::start(&config, &chain, &persister.persistence, &spawner).await?;
-        let tasks = NodeTaskHandles::start(
-            &config,
-            &builder,
-            &persister.persistence,
-            consensus,
-            sources,
-            &spawner,
-        )?;
+        let persistence = &persister.persistence;
+        let consensus = RaftService::start(&config, &chain, persistence, &spawner).await?;
+        let (tasks, failures) =
+            NodeTaskHandles::start(&config, &builder, persistence, &consensus, sources, &spawner);
+        consensus.serve(tasks.monitor.clone(), Arc::new(PeerRequestRouter(tasks.clone())))?;
         if let Some(maintenance) = base_maintenance {
             spawner.spawn_critical(
                 "fork state replication task",
@@ -95,10 +92,10 @@ impl NodeServices {
             // A single-member cluster waits for its own election and applies the rest of its log,
             // so that the first client finds a leader and every write that was acknowledged before
             // a crash. After the timeout, clients wait instead.
-            let mut status = tasks.raft.status();
+            let mut status = tasks.peers.raft.status();
             let caught_up = async {
                 if status.wait_for(|now| now.is_leader()).await.is_ok() {
-                    let _ = tasks.raft.read_barrier().await;
+                    let _ = tasks.peers.raft.read_barrier().await;
                 }
             };
             let _ = tokio::time::timeout(STARTUP_LEADER_TIMEOUT, caught_up).await;
@@ -116,7 +113,7 @@ impl NodeServices {
         );
         let development_opener = config.development.and_then(|options| options.fork_opener);
         let fork_opener = development_opener.or(config.fork.fork_opener);
-        Ok(Self { builder, chain, tasks, spawner, persister, metrics, fork_opener })
+        Ok(Self { builder, chain, tasks, failures, spawner, persister, metrics, fork_opener })
     }
 
     /// Returns this member's Raft id.
@@ -193,7 +190,7 @@ impl NodeServices {
         command: DevelopmentCommand,
     ) -> Result<(), DevelopmentCommandError> {
         let service =
-            self.tasks.development.clone().ok_or(DevelopmentCommandError::NotDevelopmentChain)?;
+            self.tasks.test_method_service().ok_or(DevelopmentCommandError::NotDevelopmentChain)?;
         match service.execute_command(command).await? {
             DevelopmentCommandOutcome::Refused(reason) => {
                 Err(DevelopmentCommandError::Refused(reason))
@@ -236,10 +233,10 @@ impl NodeServices {
             Ok(found) = divergence.wait_for(Option::is_some) => {
                 NodeError::StateDiverged(found.clone().unwrap_or_default())
             }
-            error = self.tasks.raft.wait_for_failure() => NodeError::RaftFailed(error),
+            error = self.tasks.peers.raft.wait_for_failure() => NodeError::RaftFailed(error),
             error = self.persister.wait_for_failure() => error,
-            Ok(damage) = &mut self.tasks.scrub_failure => NodeError::StateDamaged(damage),
-            Ok(error) = &mut self.tasks.divergence_failure => error.into(),
+            Ok(damage) = &mut self.failures.scrub => NodeError::StateDamaged(damage),
+            Ok(error) = &mut self.failures.divergence => error.into(),
             name = self.spawner.wait_for_critical_exit() => NodeError::task_ended(name),
         }
     }
@@ -247,7 +244,7 @@ impl NodeServices {
     /// Stops Raft and all tasks, and persists the applied state.
     pub async fn shutdown(self) {
         let node_id = self.node_id();
-        if let Err(error) = self.tasks.raft.shutdown().await {
+        if let Err(error) = self.tasks.peers.raft.shutdown().await {
             tracing::warn!(%error, "Raft did not shut down cleanly; the next start will recover from the log");
         }
         self.spawner.shutdown.cancel();
@@ -271,12 +268,12 @@ impl NodeServices {
 
     /// Transfers leadership to another voter, if this member leads.
     pub async fn transfer_leadership(&self) {
-        let status = self.tasks.raft.status().borrow().clone();
+        let status = self.tasks.peers.raft.status().borrow().clone();
         let has_other_voters = status.members.iter().any(|m| m.is_voter && m.id != self.node_id());
         if !status.is_leader() || !has_other_voters {
             return;
         }
-        let transfer = self.tasks.raft.transfer_leadership(None);
+        let transfer = self.tasks.peers.raft.transfer_leadership(None);
         match tokio::time::timeout(SHUTDOWN_LEADERSHIP_TRANSFER_TIMEOUT, transfer).await {
             Ok(Ok(to)) => tracing::info!(
                 to = node_number_from_raft_id(to),

@@ -1,9 +1,6 @@
 //! The tasks that a member runs from start to stop.
 
-use super::{
-    peer_handler::{ForwardedCallHandler, PeerRequestRouter, PeerServices},
-    raft::{RaftService, RestoredChainMarker},
-};
+use super::raft::{RaftService, RestoredChainMarker};
 use crate::{
     admin::{
         backup::BackupService,
@@ -12,7 +9,6 @@ use crate::{
     },
     config::NodeServicesConfig,
     development::{DevCommandService, LocalLoadActivity},
-    error::NodeError,
 };
 use blockraft_api::{ClusterStatus, TxSubmission};
 use blockraft_cluster::{
@@ -49,7 +45,8 @@ use blockraft_pipeline::{
 use blockraft_primitives::{
     MemberChainKind, MemberMode, limits::TX_SUBMISSION_QUEUE_LEN_MAX, node_number_from_raft_id,
 };
-use blockraft_raft::{MemberAddresses, RaftNode, TaskSpawner};
+use blockraft_raft::{MemberAddresses, TaskSpawner};
+use futures::future::BoxFuture;
 use std::{
     collections::BTreeSet,
     future::Future,
@@ -61,29 +58,40 @@ use tokio::{
     time::{Interval, MissedTickBehavior},
 };
 
-/// Handles to the running tasks.
+/// Responds to a JSON-RPC request that another member has forwarded for its client. Returns `None`
+/// if the request may not be forwarded.
+pub type ForwardedCallHandler =
+    Box<dyn for<'a> Fn(&'a str) -> BoxFuture<'a, Option<String>> + Send + Sync>;
+
+/// Handles to the running tasks, through which clients and other members are served.
 pub(super) struct NodeTaskHandles {
     pub(super) kind: MemberChainKind,
-    pub(super) raft: RaftNode,
+    pub(super) chain: Arc<ReplicatedChain>,
     pub(super) peers: PeerClient,
     /// The handler of JSON-RPC calls that other members forward for their clients; set when the RPC
     /// server starts.
-    pub(super) forwarded_call_handler: Arc<OnceLock<ForwardedCallHandler>>,
+    pub(super) forwarded_call_handler: OnceLock<ForwardedCallHandler>,
     /// The gateway's queue of transactions from clients.
     pub(super) submissions: mpsc::Sender<TxSubmission>,
     pub(super) cluster: watch::Receiver<ClusterStatus>,
     pub(super) reporter: Arc<ClusterReporter>,
     pub(super) producer: BlockProducerHandle,
-    /// Receives the description of damage that stops the node.
-    pub(super) scrub_failure: oneshot::Receiver<String>,
-    pub(super) divergence_failure: oneshot::Receiver<ChainAbandoned>,
-    /// The service that executes the commands of test methods; `None` unless this is a development
-    /// chain.
-    pub(super) development: Option<DevCommandService>,
+    pub(super) executor: WorkUnitExecutorHandle,
+    pub(super) announcer: Arc<PeerAddressAnnouncer>,
+    pub(super) monitor: Arc<PeerMonitor>,
+    pub(super) fitness: Arc<LeaderFitness>,
+    pub(super) development: DevCommandService,
     pub(super) payloads: Arc<PayloadExecutor>,
     pub(super) replayer: Arc<BlockReplayService>,
     pub(super) follow: Arc<FollowService>,
     pub(super) settings: SettingsService,
+}
+
+/// Receives the findings that stop the node.
+pub(super) struct TaskFailures {
+    /// The description of damage on disk.
+    pub(super) scrub: oneshot::Receiver<String>,
+    pub(super) divergence: oneshot::Receiver<ChainAbandoned>,
 }
 
 /// Spawns a member's tasks, and holds the inputs that they share.
@@ -99,15 +107,15 @@ struct TaskLauncher<'a> {
 }
 
 impl NodeTaskHandles {
-    /// Starts all tasks, and responds to other members from then on.
+    /// Starts all tasks.
     pub(super) fn start(
         config: &NodeServicesConfig,
         builder: &Arc<BlockBuilder>,
         persistence: &Arc<PersistenceService>,
-        consensus: RaftService,
+        consensus: &RaftService,
         sources: UpstreamSources,
         spawner: &TaskSpawner,
-    ) -> Result<Self, NodeError> {
+    ) -> (Arc<Self>, TaskFailures) {
         let chain = &builder.chain;
         let peers = consensus.peers.clone();
         let kind = config.chain_kind(&chain.store);
@@ -122,7 +130,7 @@ impl NodeTaskHandles {
         let (announcer, split_brain) = launcher.start_membership(consensus.restored.as_ref());
         let divergence_failure = launcher.start_divergence_detection(split_brain);
         let cluster = launcher.start_status();
-        launcher.start_state_transfer(&consensus, &cluster);
+        launcher.start_state_transfer(consensus, &cluster);
         let fitness = launcher.start_fitness(persistence);
         let settings = launcher.start_settings();
         let payloads = Arc::new(PayloadExecutor::new(builder.clone()));
@@ -149,43 +157,31 @@ impl NodeTaskHandles {
         };
         spawner.spawn_critical("load watchdog", development.clone().end_abandoned_loads());
 
-        let forwarded_call_handler = Arc::<OnceLock<ForwardedCallHandler>>::default();
-        consensus.serve(
-            launcher.monitor.clone(),
-            Arc::new(PeerRequestRouter(Arc::new(PeerServices {
-                chain: chain.clone(),
-                replayer: replayer.clone(),
-                cluster: cluster.clone(),
-                peers: peers.clone(),
-                producer: producer.clone(),
-                executor,
-                settings: settings.clone(),
-                development: development.clone(),
-                follow: follow.clone(),
-                announcer,
-                monitor: launcher.monitor,
-                fitness,
-                reporter: reporter.clone(),
-                forwarded_call_handler: forwarded_call_handler.clone(),
-            }))),
-        )?;
-        Ok(Self {
+        let handles = Self {
             kind,
-            payloads,
-            replayer,
-            raft: peers.raft.clone(),
+            chain: chain.clone(),
+            monitor: launcher.monitor,
             peers,
-            forwarded_call_handler,
+            forwarded_call_handler: OnceLock::new(),
             submissions,
             cluster,
             reporter,
             producer,
-            scrub_failure,
-            divergence_failure,
+            executor,
+            announcer,
+            fitness,
+            development,
+            payloads,
+            replayer,
             follow,
             settings,
-            development: (kind.mode == MemberMode::Development).then_some(development),
-        })
+        };
+        (Arc::new(handles), TaskFailures { scrub: scrub_failure, divergence: divergence_failure })
+    }
+
+    /// Returns the service that executes test methods, if this is a development chain.
+    pub(super) fn test_method_service(&self) -> Option<DevCommandService> {
+        (self.kind.mode == MemberMode::Development).then(|| self.development.clone())
     }
 }
 

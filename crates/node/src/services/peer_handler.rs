@@ -1,28 +1,18 @@
 //! Dispatches the requests of other members to the services that respond to them.
 
-use crate::{
-    admin::cluster_report::ClusterReporter,
-    development::{DevCommandService, fork_base},
-};
+use super::background_tasks::NodeTaskHandles;
+use crate::development::fork_base;
 use blockraft_api::{ClusterStatus, RequestDeadline};
 use blockraft_cluster::{
-    compat::unsupported_release,
-    health::{LeaderFitness, PeerMonitor},
-    maintenance::block_storage,
-    membership::{PeerAddressAnnouncer, changes},
-    settings::SettingsService,
+    compat::unsupported_release, maintenance::block_storage, membership::changes,
 };
-use blockraft_external_blocks::{follow::FollowService, replay::BlockReplayService};
 use blockraft_pipeline::{
     accept::recover_senders,
-    chain::ReplicatedChain,
-    execute::WorkUnitExecutorHandle,
     observe::WorkForPeersTotals,
     peers::{
-        MalformedMessageError, PeerClient, PeerDeadlineMessage, PeerMessageKind,
-        TxAdmissionConditions, encode_clock_response, serve_proposal, serve_read_barrier,
+        MalformedMessageError, PeerDeadlineMessage, PeerMessageKind, TxAdmissionConditions,
+        encode_clock_response, serve_proposal, serve_read_barrier,
     },
-    propose::BlockProducerHandle,
 };
 use blockraft_primitives::{NodeId, TxAdmissionBatch, node_number_from_raft_id};
 use blockraft_raft::{PeerHandlerError, PeerRequestHandler, PeerTrafficClass};
@@ -30,35 +20,11 @@ use blockraft_replica::{PeerRequest, PeerResponse};
 use blockraft_txpool::TxBatchRefusal;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
-use std::sync::{Arc, OnceLock};
-use tokio::{sync::watch, task::spawn_blocking};
-
-/// Responds to a JSON-RPC request that another member has forwarded for its client. Returns `None`
-/// if the request may not be forwarded.
-pub type ForwardedCallHandler =
-    Box<dyn for<'a> Fn(&'a str) -> BoxFuture<'a, Option<String>> + Send + Sync>;
+use std::sync::Arc;
+use tokio::task::spawn_blocking;
 
 /// The transport's handler for all non-Raft requests.
-pub(super) struct PeerRequestRouter(pub(super) Arc<PeerServices>);
-
-/// The services that respond to other members.
-pub(super) struct PeerServices {
-    pub(super) chain: Arc<ReplicatedChain>,
-    pub(super) replayer: Arc<BlockReplayService>,
-    pub(super) cluster: watch::Receiver<ClusterStatus>,
-    pub(super) peers: PeerClient,
-    pub(super) producer: BlockProducerHandle,
-    pub(super) executor: WorkUnitExecutorHandle,
-    pub(super) settings: SettingsService,
-    pub(super) development: DevCommandService,
-    pub(super) follow: Arc<FollowService>,
-    pub(super) announcer: Arc<PeerAddressAnnouncer>,
-    pub(super) monitor: Arc<PeerMonitor>,
-    pub(super) fitness: Arc<LeaderFitness>,
-    pub(super) reporter: Arc<ClusterReporter>,
-    /// The handler of forwarded JSON-RPC calls; set once the RPC server runs.
-    pub(super) forwarded_call_handler: Arc<OnceLock<ForwardedCallHandler>>,
-}
+pub(super) struct PeerRequestRouter(pub(super) Arc<NodeTaskHandles>);
 
 impl PeerRequestHandler for PeerRequestRouter {
     fn handle(
@@ -75,7 +41,7 @@ impl PeerRequestHandler for PeerRequestRouter {
     }
 }
 
-impl PeerServices {
+impl NodeTaskHandles {
     /// Routes a request to its service. Each arm is boxed separately, so that a frequent request
     /// does not allocate the largest future.
     fn dispatch(

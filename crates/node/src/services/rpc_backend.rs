@@ -48,12 +48,7 @@ pub(super) fn build_rpc_context(
 ) -> RpcContext {
     let chain = &builder.chain;
     let development = |service| -> Arc<dyn DevelopmentBackend> {
-        Arc::new(DevelopmentRpcBackend {
-            chain: chain.clone(),
-            service,
-            fork_opener,
-            replayer: tasks.replayer.clone(),
-        })
+        Arc::new(DevelopmentRpcBackend { service, fork_opener, replayer: tasks.replayer.clone() })
     };
     RpcContext {
         store: chain.store.clone(),
@@ -71,7 +66,7 @@ pub(super) fn build_rpc_context(
             kind: tasks.kind,
             catch_up_barrier: AsyncMutex::default(),
         }),
-        dev_chain_backend: tasks.development.clone().map(development),
+        dev_chain_backend: tasks.test_method_service().map(development),
     }
 }
 
@@ -291,7 +286,6 @@ impl RpcBackend for NodeRpcBackend {
 
 /// The node's implementation of [`DevelopmentBackend`], which serves the test methods.
 struct DevelopmentRpcBackend {
-    chain: Arc<ReplicatedChain>,
     service: DevCommandService,
     replayer: Arc<BlockReplayService>,
     fork_opener: Option<Arc<dyn ForkOpener>>,
@@ -315,11 +309,11 @@ impl DevelopmentBackend for DevelopmentRpcBackend {
     }
 
     fn chain_instance_id(&self) -> u64 {
-        blockraft_cluster::settings::chain_instance_id(&self.chain, &self.service.peers)
+        blockraft_cluster::settings::chain_instance_id(&self.service.chain, &self.service.peers)
     }
 
     fn fork_backend(&self) -> Option<ForkBackend> {
-        self.chain.fork_backend()
+        self.service.chain.fork_backend()
     }
 
     fn fork_opener(&self) -> Option<Arc<dyn ForkOpener>> {
@@ -327,7 +321,7 @@ impl DevelopmentBackend for DevelopmentRpcBackend {
     }
 
     fn stage_fork_for_restart(&self, base: Option<ForkBackend>) {
-        *self.chain.next_fork_backend.lock() = base;
+        *self.service.chain.next_fork_backend.lock() = base;
     }
 
     fn upload_replay_chunk(&self, offset: usize, piece: &[u8]) -> Result<(), RpcBackendError> {
@@ -342,7 +336,7 @@ impl DevelopmentBackend for DevelopmentRpcBackend {
     }
 
     fn block_timing(&self) -> BlockTiming {
-        self.chain.block_timing()
+        self.service.chain.block_timing()
     }
 
     fn watch_applied_entries(&self) -> watch::Receiver<u64> {
