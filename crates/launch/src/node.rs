@@ -1,8 +1,8 @@
 //! Starts a member, reports its readiness and failure, and shuts it down.
 
 use crate::{NodeConfig, rpc_servers};
-use blockraft_node::{DevelopmentCommandError, NodeError, NodeServices};
-use blockraft_primitives::{DevelopmentCommand, node_number_from_raft_id};
+use blockraft_node::{NodeError, NodeServices};
+use blockraft_primitives::node_number_from_raft_id;
 use blockraft_rpc::{RpcServerHandle, ShutdownDrainPolicy};
 use blockraft_rpc_dev::StateDumpHandle;
 use futures::future::BoxFuture;
@@ -40,9 +40,9 @@ impl LaunchedNode {
         })
     }
 
-    /// Returns whether the chain is served read-only; see [`blockraft_node::is_read_only_chain`].
-    pub fn is_read_only(&self) -> bool {
-        self.services.is_read_only()
+    /// Returns the member's services.
+    pub fn services(&self) -> &NodeServices {
+        &self.services
     }
 
     /// Returns the address for clients, with the chosen port if the configured one was 0.
@@ -61,27 +61,9 @@ impl LaunchedNode {
         self.rpc.start_serving();
     }
 
-    /// Returns the block time that is in effect, in milliseconds.
-    pub fn block_time_ms(&self) -> u64 {
-        self.services.block_time_ms()
-    }
-
     /// Returns a handle that saves and loads the state of a development chain.
     pub fn state_dump_handle(&self) -> StateDumpHandle {
         StateDumpHandle::new(self.rpc.api())
-    }
-
-    /// Executes a command of a development chain.
-    pub async fn execute_dev_command(
-        &self,
-        command: DevelopmentCommand,
-    ) -> Result<(), DevelopmentCommandError> {
-        self.services.execute_development_command(command).await
-    }
-
-    /// Completes once this member has a leader and has caught up with the cluster.
-    pub async fn wait_until_ready(&self) -> Result<(), NodeError> {
-        self.services.wait_until_ready().await
     }
 
     /// Completes with the error when the member fails fatally. The process should then exit, so

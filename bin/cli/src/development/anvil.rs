@@ -121,15 +121,15 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     };
     let result = runtime.block_on(async {
         let (mut running, _) = node.start().await?;
+        let services = running.services();
         for command in initial_commands(&args, &node) {
-            running.execute_dev_command(command).await?;
+            services.execute_development_command(command).await?;
         }
         if let Some(block) = prefix {
             let time = block.header.timestamp;
-            running.execute_dev_command(DevelopmentCommand::Restore(vec![block])).await?;
-            running
-                .execute_dev_command(DevelopmentCommand::Set(DevelopmentControlChange::Time(time)))
-                .await?;
+            services.execute_development_command(DevelopmentCommand::Restore(vec![block])).await?;
+            let set_time = DevelopmentCommand::Set(DevelopmentControlChange::Time(time));
+            services.execute_development_command(set_time).await?;
         }
         if let Some(state) = state {
             state.load(&running.state_dump_handle(), &mut dump_path).await?;

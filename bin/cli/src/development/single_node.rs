@@ -130,7 +130,8 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
             file.record_in(&node.datadir);
         }
         if checks_block_time {
-            open_chain::warn_if_block_time_ignored(block_time_ms, running.block_time_ms());
+            let effective_ms = running.services().block_time_ms();
+            open_chain::warn_if_block_time_ignored(block_time_ms, effective_ms);
         }
         running.start_serving();
         let banner = StartupBanner {
@@ -149,7 +150,7 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
                 pid: Some(std::process::id()),
             }],
             leader: Some(1),
-            read_only: running.is_read_only(),
+            read_only: running.services().is_read_only(),
             fork: fork_summary,
             access: BannerAccess::new(
                 running.rpc_addr(),

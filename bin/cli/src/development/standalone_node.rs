@@ -67,7 +67,8 @@ impl StandaloneNode {
             ports::find_free_loopback_address(&[self.rpc_addr.port(), engine_addr.port()])?;
         let config = NodeConfig { engine_api, ..self.to_node_config(raft_addr)? };
         let node = LaunchedNode::start(config).await?;
-        node.wait_until_ready()
+        node.services()
+            .wait_until_ready()
             .await
             .context("the node did not become ready: see its log output for the cause")?;
         Ok((node, raft_addr))

@@ -56,7 +56,7 @@ fn rpc_is_served_while_the_raft_runtime_is_blocked() {
     let mut config = config(dir.path());
     config.rpc.runtime = RpcRuntime::Dedicated(rpc.handle().clone());
     let node = raft.block_on(LaunchedNode::start(config)).unwrap();
-    raft.block_on(node.wait_until_ready()).unwrap();
+    raft.block_on(node.services().wait_until_ready()).unwrap();
     let client = RpcClient::localhost(node.rpc_addr().port());
     // This client blocks the only worker of Raft's runtime until it has its response.
     let logs = raft.spawn(async move { client.call("eth_getLogs", json!([{}])) });
@@ -68,7 +68,7 @@ fn rpc_is_served_while_the_raft_runtime_is_blocked() {
 async fn member_shuts_down_when_a_task_panics() {
     let dir = datadir();
     let mut node = LaunchedNode::start(config(dir.path())).await.unwrap();
-    node.wait_until_ready().await.unwrap();
+    node.services().wait_until_ready().await.unwrap();
     let guard = node.services.spawner().panic_guard("block building task");
     node.services.spawner().tasks.spawn_blocking(move || {
         let _guard = guard;

@@ -193,7 +193,7 @@ impl EngineCluster {
             cluster.start_node(id).await;
         }
         for node in cluster.nodes.iter().flatten() {
-            node.wait_until_ready().await.unwrap();
+            node.services().wait_until_ready().await.unwrap();
         }
         cluster
     }
@@ -233,7 +233,7 @@ impl EngineCluster {
 
     /// Waits until a node knows a leader.
     pub(crate) async fn wait_until_ready(&self, id: u64) {
-        self.nodes[id as usize - 1].as_ref().unwrap().wait_until_ready().await.unwrap();
+        self.nodes[id as usize - 1].as_ref().unwrap().services().wait_until_ready().await.unwrap();
     }
 
     /// Stops a node.
