@@ -28,15 +28,15 @@ use blockraft_api::{
 };
 use blockraft_pipeline::{ChainError, chain::ReplicatedChain, peers::PeerClient};
 use blockraft_primitives::{
-    StateReadError, SubmittedPayload,
+    PayloadBuildRequest, StateReadError, SubmittedPayload,
     limits::{
         ENGINE_PAYLOAD_BUILD_COUNT_MAX, ENGINE_PAYLOAD_ID_TIMEOUT_MS, ENGINE_REORG_BLOCK_COUNT_MAX,
     },
 };
 use blockraft_raft::TaskSpawner;
 use blockraft_replica::{InvalidPayload, PayloadBranch, PayloadTree};
-use payload_builder::{PayloadBuildJobs, derive_payload_id};
-use payload_validation::{PayloadValidationResult, PayloadValidationRules};
+use payload_builder::{PayloadBuildJobs, build_payload_on_branch, derive_payload_id};
+use payload_validation::{PayloadValidationResult, PayloadValidationRules, validate_payload};
 use raft_proposer::{EngineEntryProposer, PayloadReplicationHandle};
 use side_chain_state::branch_tip_header;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -237,16 +237,10 @@ impl EngineApiTask {
                     return Ok(not_terminal_block_status(&header));
                 }
                 Ok(header) => {
-                    let rules = PayloadValidationRules::new(&self.payload_executor);
-                    payload_validation::validate_payload(
-                        &self.payload_executor,
-                        &rules,
-                        &branch,
-                        &header,
-                        payload,
-                        None,
-                    )
-                    .map(|verdict| (header, verdict))
+                    let executor = &self.payload_executor;
+                    let rules = PayloadValidationRules::new(executor);
+                    validate_payload(executor, &rules, &branch, &header, payload, None)
+                        .map(|verdict| (header, verdict))
                 }
                 Err(error) => Err(error),
             };
@@ -311,28 +305,18 @@ impl EngineApiTask {
             self.proposer.catch_up(catch_up_deadline).await?;
             self.adopt_remote_build_request(id);
         }
-        let (parent, request) = match self.builds.get(id) {
-            None => return Err(EngineApiError::UnknownPayload),
-            Some(payload_builder::PayloadBuildJob { built_payload: Some(built), .. }) => {
-                return Ok(built.clone());
-            }
-            Some(payload_builder::PayloadBuildJob { parent, request, .. }) => {
-                (*parent, request.clone())
-            }
-        };
+        let job = self.builds.get(id).ok_or(EngineApiError::UnknownPayload)?;
+        if let Some(built) = &job.built_payload {
+            return Ok(built.clone());
+        }
+        let PayloadBuildRequest { parent, attributes } = job.request.clone();
         let (candidate, built) = loop {
             let unwind_count = self.chain.store.unwind_count();
             let branch =
                 self.find_branch(parent, deadline).await?.ok_or(EngineApiError::UnknownPayload)?;
             let rules = PayloadValidationRules::new(&self.payload_executor);
-            let building = || {
-                payload_builder::build_payload_on_branch(
-                    &self.payload_executor,
-                    &rules,
-                    &branch,
-                    &request,
-                )
-            };
+            let building =
+                || build_payload_on_branch(&self.payload_executor, &rules, &branch, &attributes);
             match tokio::task::block_in_place(building) {
                 // Another member's client has moved the head meanwhile, so the parent is now on a
                 // branch.

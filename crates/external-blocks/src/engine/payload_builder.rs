@@ -26,8 +26,7 @@ use std::{collections::VecDeque, sync::Arc};
 #[derive(Debug)]
 pub(super) struct PayloadBuildJob {
     id: PayloadId,
-    pub(super) parent: B256,
-    pub(super) request: PayloadBuildAttributes,
+    pub(super) request: PayloadBuildRequest,
     pub(super) built_payload: Option<Arc<BuiltPayload>>,
 }
 
@@ -39,14 +38,8 @@ impl PayloadBuildJobs {
     /// Registers a payload build request unless it is already known, and returns its id.
     pub(super) fn register(&mut self, build: PayloadBuildRequest) -> PayloadId {
         let id = derive_payload_id(&build);
-        let PayloadBuildRequest { parent, attributes } = build;
         if self.get(id).is_none() {
-            self.0.push_back(PayloadBuildJob {
-                id,
-                parent,
-                request: attributes,
-                built_payload: None,
-            });
+            self.0.push_back(PayloadBuildJob { id, request: build, built_payload: None });
             if self.0.len() > ENGINE_PAYLOAD_BUILD_COUNT_MAX {
                 self.0.pop_front();
             }

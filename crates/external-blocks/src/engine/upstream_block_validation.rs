@@ -6,7 +6,7 @@
 
 use super::{
     EngineApiTask, UnvalidatedPayloadBlock,
-    payload_validation::{self, PayloadValidationResult, PayloadValidationRules},
+    payload_validation::{PayloadValidationResult, PayloadValidationRules, validate_payload},
     side_chain_state::{branch_tip_header, branch_tip_state},
 };
 use crate::import::BlockImportError;
@@ -49,18 +49,12 @@ impl EngineApiTask {
         FetchedUpstreamBlock { hash, block, access_list, transactions }: &FetchedUpstreamBlock,
     ) -> Result<Option<UpstreamBlockRejection>, ChainError> {
         let parent = branch_tip_header(&self.chain, branch)?;
-        let rules =
-            PayloadValidationRules::for_followed_block(&self.payload_executor, &block.header);
+        let executor = &self.payload_executor;
+        let rules = PayloadValidationRules::for_followed_block(executor, &block.header);
         let payload =
             UnvalidatedPayloadBlock { hash: *hash, block, access_list: access_list.as_ref() };
-        match payload_validation::validate_payload(
-            &self.payload_executor,
-            &rules,
-            branch,
-            &parent,
-            payload,
-            transactions.as_deref(),
-        )? {
+        match validate_payload(executor, &rules, branch, &parent, payload, transactions.as_deref())?
+        {
             PayloadValidationResult::Valid(candidate) => {
                 branch.payloads.push(*candidate);
                 Ok(None)
