@@ -34,8 +34,8 @@ use std::sync::Arc;
 /// Validates external blocks and applies them to the chain of a data directory.
 #[derive(Debug)]
 pub struct DataDirChainImporter {
-    store: Store,
-    rules: BlockImportRules,
+    pub(super) store: Store,
+    pub(super) rules: BlockImportRules,
     workers: ImportParallelism,
     head: ImportBranchTip,
     /// The head's trie. `None` after a rejected block, which may have left changes in it.
@@ -47,7 +47,7 @@ pub struct DataDirChainImporter {
     /// moves, because its stubs (subtries not in memory) refer to the head's state.
     side_branch_trie: Option<(B256, StateTrie)>,
     /// The time spent on execution and state roots so far.
-    stage_times: ImportStageTimes,
+    pub(super) stage_times: ImportStageTimes,
     /// The settings of the chain file, which are stored only once the directory has the block at
     /// which the chain was taken over.
     pending_settings: Option<StoredClusterSettings>,
@@ -145,27 +145,17 @@ impl DataDirChainImporter {
         if matches!(record.source, ReplicatedBlockSource::TakenOver(_)) {
             self.store.set_take_over_inherited()?;
         }
-        // The log does not have these settings, so new members must pull the state.
-        self.store.mark_state_not_in_log()?;
-        let settings = self.pending_settings.take().map(Arc::new);
-        self.store.apply(StateMachineUpdate {
-            settings,
-            ..StateMachineUpdate::applied_position_only(self.store.applied_position())
-        });
+        self.store_unlogged_settings(record.clone())?;
+        self.pending_settings = None;
         Ok(())
     }
 
-    pub(super) fn rules(&self) -> &BlockImportRules {
-        &self.rules
-    }
-
-    pub(super) fn store(&self) -> &Store {
-        &self.store
-    }
-
-    /// Returns the time spent on execution and state roots so far.
-    pub(super) fn stage_times(&self) -> ImportStageTimes {
-        self.stage_times
+    fn store_unlogged_settings(&self, record: StoredClusterSettings) -> Result<(), StorageError> {
+        // The log does not have these settings, so new members must pull the state.
+        self.store.mark_state_not_in_log()?;
+        let update = StateMachineUpdate::applied_position_only(self.store.applied_position());
+        self.store.apply(StateMachineUpdate { settings: Some(Arc::new(record)), ..update });
+        Ok(())
     }
 
     /// Returns the header of the best branch's last block.
@@ -346,14 +336,8 @@ impl DataDirChainImporter {
     }
 
     fn apply_block(&self, block: CommittedBlock) {
-        let applied_position = self.store.applied_position();
-        self.store.apply(StateMachineUpdate {
-            applied_position,
-            block: Some(block),
-            pool_changes: Vec::new(),
-            settings: None,
-            dev_chain_state: None,
-        });
+        let update = StateMachineUpdate::applied_position_only(self.store.applied_position());
+        self.store.apply(StateMachineUpdate { block: Some(block), ..update });
     }
 
     fn persist_backlog(&self) -> Result<(), StorageError> {

@@ -83,7 +83,7 @@ pub fn import_chain<R: Read + Send>(
     if let Some(record) = source.read_settings()? {
         chain.adopt_settings(record)?;
     }
-    let spec = &chain.rules().spec().clone();
+    let spec = &chain.rules.spec().clone();
     let writes = WriteBehindQueue::default();
     let mut progress = ChainImportProgress::default();
     let (failure, [decode, recover_senders]) = thread::scope(|scope| {
@@ -112,7 +112,7 @@ pub fn import_chain<R: Read + Send>(
         decode,
         recover_senders,
         write: writes.busy_time(),
-        ..chain.stage_times()
+        ..chain.stage_times
     };
     let failure = match writes
         .into_result()
@@ -151,7 +151,7 @@ fn import_batches(
         let hash = Some(block.header.hash());
         let location = ImportFailureLocation::AtBlock { number, hash };
         let failed = |error| Some(ChainImportFailure { block: location, error });
-        if let Err(error) = validate_goquorum_block(chain.rules().spec(), &block.block) {
+        if let Err(error) = validate_goquorum_block(chain.rules.spec(), &block.block) {
             return failed(error.into());
         }
         let next = blocks.peek_mut().and_then(|next| next.as_mut().ok());
@@ -161,7 +161,7 @@ fn import_batches(
                 progress.imported_blocks += 1;
                 progress.gas_used += gas_used;
                 progress.transactions += transactions as u64;
-                if let Err(error) = writes.on_block_applied(chain.store()) {
+                if let Err(error) = writes.on_block_applied(&chain.store) {
                     return failed(error.into());
                 }
             }

@@ -1,9 +1,7 @@
 //! Finds and stores the client variant under which an imported block is valid.
 
 use super::{BlockImportError, BlockImportRules, DataDirChainImporter, PreparedImportBlock};
-use blockraft_primitives::{
-    ReplicatedPoaRules, ReplicatedSettings, StateMachineUpdate, StoredClusterSettings,
-};
+use blockraft_primitives::{ReplicatedPoaRules, ReplicatedSettings, StoredClusterSettings};
 use std::sync::Arc;
 
 impl DataDirChainImporter {
@@ -52,13 +50,6 @@ impl DataDirChainImporter {
             self.pending_settings.as_ref().unwrap_or(&record).clone(),
         )?;
         self.rules = BlockImportRules::with_settings(&genesis, Some(Arc::new(settings)))?;
-        // The log does not have this record, so new members must pull the state.
-        self.store.mark_state_not_in_log()?;
-        let settings = Some(Arc::new(record));
-        self.store.apply(StateMachineUpdate {
-            settings,
-            ..StateMachineUpdate::applied_position_only(self.store.applied_position())
-        });
-        Ok(())
+        Ok(self.store_unlogged_settings(record)?)
     }
 }
