@@ -16,11 +16,11 @@ use super::{
     write_stop::record_write_stop_metric,
 };
 use blockraft_api::{
-    ChainFollowStatus, ClusterStatus, MemberStatus, MiningPause, NodeRole, SyncBlockRange,
-    WriteStop, WriteStopCause,
+    ChainFollowStatus, ClusterStatus, MemberStatus, MiningPause, NodeRole, StateTransferStatus,
+    SyncBlockRange, WriteStop, WriteStopCause,
 };
 use blockraft_primitives::{MemberMode, NodeId, node_number_from_raft_id};
-use blockraft_raft::{PeerTransport, RaftStatus};
+use blockraft_raft::{PeerTransport, RaftRole, RaftStateTransferStatus, RaftStatus};
 use blockraft_replica::BlockProposer;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{sync::watch, time::Instant};
@@ -312,53 +312,38 @@ pub(crate) fn cluster_status_from_raft(raft: &RaftStatus) -> ClusterStatus {
                 ..MemberStatus::default()
             })
             .collect(),
-        fault: None,
-        write_stop: None,
-        mining_pause: None,
-        not_dialled: Vec::new(),
-        warning: None,
-        syncing: None,
         transfers: raft
             .state_transfers
             .iter()
             .map(|(id, status)| state_transfer_report(*id, *status))
             .collect(),
-        follow: None,
-        valid_until: None,
+        ..ClusterStatus::default()
     };
     status.members.sort_by_key(|member| member.id);
     status
 }
 
-fn state_transfer_report(
-    id: NodeId,
-    status: blockraft_raft::RaftStateTransferStatus,
-) -> blockraft_api::StateTransferStatus {
-    let base = blockraft_api::StateTransferStatus {
-        id: node_number_from_raft_id(id),
-        ..Default::default()
-    };
+fn state_transfer_report(id: NodeId, status: RaftStateTransferStatus) -> StateTransferStatus {
+    let base = StateTransferStatus { id: node_number_from_raft_id(id), ..Default::default() };
     match status {
-        blockraft_raft::RaftStateTransferStatus::Running { percent, seconds_left } => {
-            blockraft_api::StateTransferStatus { percent, seconds_left, ..base }
+        RaftStateTransferStatus::Running { percent, seconds_left } => {
+            StateTransferStatus { percent, seconds_left, ..base }
         }
-        blockraft_raft::RaftStateTransferStatus::WaitsForSpace { percent } => {
-            blockraft_api::StateTransferStatus { percent, waits_for_space: true, ..base }
+        RaftStateTransferStatus::WaitsForSpace { percent } => {
+            StateTransferStatus { percent, waits_for_space: true, ..base }
         }
-        blockraft_raft::RaftStateTransferStatus::NeedsUpgrade => {
-            blockraft_api::StateTransferStatus { needs_upgrade: true, ..base }
+        RaftStateTransferStatus::NeedsUpgrade => {
+            StateTransferStatus { needs_upgrade: true, ..base }
         }
     }
 }
 
-fn api_role(role: blockraft_raft::RaftRole) -> NodeRole {
+fn api_role(role: RaftRole) -> NodeRole {
     match role {
-        blockraft_raft::RaftRole::Leader => NodeRole::Leader,
-        blockraft_raft::RaftRole::Candidate => NodeRole::Candidate,
-        blockraft_raft::RaftRole::Learner => NodeRole::Learner,
-        blockraft_raft::RaftRole::Follower | blockraft_raft::RaftRole::Stopped => {
-            NodeRole::Follower
-        }
+        RaftRole::Leader => NodeRole::Leader,
+        RaftRole::Candidate => NodeRole::Candidate,
+        RaftRole::Learner => NodeRole::Learner,
+        RaftRole::Follower | RaftRole::Stopped => NodeRole::Follower,
     }
 }
 

@@ -13,10 +13,7 @@ use blockraft_pipeline::{
     chain::ReplicatedChain,
     clock::BlockTimestampClock,
     execute::WorkUnitExecutorHandle,
-    peers::{
-        MalformedMessageError, PeerClient, PeerMessageKind, PeerRequestError, TypedPeerRequest,
-        wire_messages,
-    },
+    peers::{MalformedMessageError, PeerClient, PeerMessageKind, TypedPeerRequest, wire_messages},
     propose::BlockProducerHandle,
 };
 use blockraft_primitives::{
@@ -162,8 +159,8 @@ impl ClusterReportCache {
     }
 }
 
-/// A member's id, with its response and the round-trip time.
-type TimedReportResponse = (NodeId, Result<(NodeReportResponse, Duration), PeerRequestError>);
+/// A member's response, with the round-trip time unless it is this member's own.
+type TimedReportResponse = (NodeReportResponse, Option<Duration>);
 
 impl ClusterReporter {
     /// Returns a current status report on the cluster.
@@ -180,12 +177,7 @@ impl ClusterReporter {
         let peer_ids = peer_ids.filter(|id| *id != raft.id);
         let responses = join_all(peer_ids.map(|id| self.query_node_report(id, blocks_from))).await;
 
-        let mut nodes: BTreeMap<NodeId, (NodeReportResponse, Option<Duration>)> = responses
-            .into_iter()
-            .filter_map(|(id, response)| {
-                response.ok().map(|(response, round_trip)| (id, (response, Some(round_trip))))
-            })
-            .collect();
+        let mut nodes: BTreeMap<_, _> = responses.into_iter().flatten().collect();
         nodes.insert(raft.id, (self.local_node_report(blocks_from), None));
         let mut builds: BTreeMap<B256, BlockBuildReport> = nodes
             .values_mut()
@@ -269,10 +261,14 @@ impl ClusterReporter {
         })
     }
 
-    async fn query_node_report(&self, peer: NodeId, blocks_from: u64) -> TimedReportResponse {
+    async fn query_node_report(
+        &self,
+        peer: NodeId,
+        blocks_from: u64,
+    ) -> Option<(NodeId, TimedReportResponse)> {
         let sent_at = Instant::now();
-        let response = self.peers.request(peer, &NodeReportRequest { blocks_from }).await;
-        (peer, response.map(|response| (response, sent_at.elapsed())))
+        let response = self.peers.request(peer, &NodeReportRequest { blocks_from }).await.ok()?;
+        Some((peer, (response, Some(sent_at.elapsed()))))
     }
 
     async fn local_timeline(
@@ -307,6 +303,7 @@ impl ClusterReporter {
         let (pool_pending, pool_queued) = self.chain.pool.read().executable_and_queued_counts();
         let silences = self.peers.raft.time_since_peer_contact().into_iter();
         let gateway = self.submissions.upgrade();
+        let upstream_failure = self.chain.fork_backend().and_then(|base| base.last_fetch_error());
         let (cpu_ms, memory_bytes) = self.process_usage();
         let report = NodeReport {
             status: NodeStatus {
@@ -316,10 +313,7 @@ impl ClusterReporter {
                 pool_pending: pool_pending as u64,
                 pool_queued: pool_queued as u64,
                 client_version: self.client_version.clone(),
-                upstream_failure: self
-                    .chain
-                    .fork_backend()
-                    .and_then(|base| base.last_fetch_error()),
+                upstream_failure,
                 retired_generations: self.chain.store.retired_generation_names(),
             },
             heard_ms: silences
@@ -366,7 +360,7 @@ impl ClusterReporter {
 fn build_member_reports(
     raft: &RaftStatus,
     leader: Option<u64>,
-    mut nodes: BTreeMap<NodeId, (NodeReportResponse, Option<Duration>)>,
+    mut nodes: BTreeMap<NodeId, TimedReportResponse>,
 ) -> Vec<MemberReport> {
     let report_of = |id| {
         nodes
