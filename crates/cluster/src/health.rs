@@ -6,7 +6,7 @@ pub(crate) mod cluster_status;
 pub(crate) mod diverged_chain_removal;
 mod downloaded_chain_check;
 pub(crate) mod leader_fitness;
-pub mod majority_unwind_depth;
+mod majority_unwind_depth;
 pub(crate) mod peer_monitor;
 pub(crate) mod peer_table;
 pub(crate) mod probe;
@@ -18,5 +18,6 @@ pub(crate) mod write_stop;
 
 pub use cluster_status::ClusterStatusTask;
 pub use leader_fitness::LeaderFitness;
+pub use majority_unwind_depth::query_majority_history;
 pub use peer_monitor::PeerMonitor;
 pub use retained_state_range::StateHistoryRange;

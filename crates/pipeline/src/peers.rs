@@ -10,7 +10,7 @@ pub(crate) mod entry_size;
 mod leader_clock;
 mod leader_requests;
 pub(crate) mod request_deadline;
-pub mod state_download;
+pub(crate) mod state_download;
 mod typed_requests;
 pub mod wire_messages;
 

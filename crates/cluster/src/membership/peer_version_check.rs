@@ -48,10 +48,8 @@ impl PeerRequestHandler for PeerVersionFilter {
     ) -> BoxFuture<'static, Result<Bytes, PeerHandlerError>> {
         if unsupported_release::is_obsolete_request(plane, kind, &payload) {
             self.monitor.mark_unsupported(peer, Instant::now());
-            return ready(Err(PeerHandlerError(unsupported_release::unsupported_release_message(
-                peer,
-            ))))
-            .boxed();
+            let reason = unsupported_release::unsupported_release_message(peer);
+            return ready(Err(PeerHandlerError(reason))).boxed();
         }
         if unsupported_release::is_legacy_startup_request(plane, kind, &payload)
             && needs_release_check(&self.monitor, peer)

@@ -2,7 +2,7 @@
 
 use alloy_primitives::{B256, Bytes};
 use blockraft_api::EngineApiError;
-use blockraft_cluster::health::majority_unwind_depth;
+use blockraft_cluster::health::query_majority_history;
 use blockraft_pipeline::{
     chain::ReplicatedChain,
     peers::{PeerClient, serve_proposal},
@@ -50,13 +50,7 @@ impl EngineEntryProposer {
     ) -> Result<(), EngineApiError> {
         let query = async {
             loop {
-                match majority_unwind_depth::query_majority_history(
-                    &self.chain.store,
-                    &self.peers,
-                    to,
-                )
-                .await
-                {
+                match query_majority_history(&self.chain.store, &self.peers, to).await {
                     Some(history) => return history.oldest,
                     None => sleep(HISTORY_QUERY_RETRY_DELAY).await,
                 }

@@ -21,7 +21,7 @@ use blockraft_primitives::{
     limits::{ADMISSION_BATCH_BYTES_MAX, ADMISSION_BATCH_TX_COUNT_MAX, NO_LEADER_TIMEOUT_MS},
 };
 use blockraft_replica::{BlockProposer, FollowerChainView, current_tx_admission_rules};
-use blockraft_txpool::{LocalTxSubmissionRules, PoolError};
+use blockraft_txpool::{LocalTxSubmissionRules, PoolError, decode_raw_transaction};
 use futures::future::join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -221,15 +221,10 @@ impl FollowService {
                 Some(tx) if tx.is_eip4844() => {
                     refused.push(format!("{hash}: txpool_content does not have its blobs"));
                 }
-                Some(tx) => {
-                    match blockraft_txpool::decode_raw_transaction(
-                        &Bytes::from(tx.encoded_2718()),
-                        &rules,
-                    ) {
-                        Ok(tx) => drop(transactions.insert((tx.nonce(), *tx.tx_hash()), tx)),
-                        Err(error) => refused.push(format!("{hash}: {error}")),
-                    }
-                }
+                Some(tx) => match decode_raw_transaction(&Bytes::from(tx.encoded_2718()), &rules) {
+                    Ok(tx) => drop(transactions.insert((tx.nonce(), *tx.tx_hash()), tx)),
+                    Err(error) => refused.push(format!("{hash}: {error}")),
+                },
             }
         }
         (transactions.into_values().collect(), refused)

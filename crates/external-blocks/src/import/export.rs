@@ -1,6 +1,9 @@
 //! Writing a chain as a file of concatenated block RLP.
 
-use super::{BlockImportError, chain_file_settings};
+use super::{
+    BlockImportError,
+    chain_file_settings::{encode_settings_record, settings_omitted_from_export},
+};
 use blockraft_primitives::StateReadError;
 use blockraft_storage::Store;
 use std::{io::Write, ops::RangeInclusive};
@@ -77,7 +80,7 @@ pub fn export_chain(
     out: &mut impl Write,
     report: &mut dyn FnMut(),
 ) -> Result<ChainExportSummary, ChainExportError> {
-    let record = chain_file_settings::encode_settings_record(store, &blocks)?.unwrap_or_default();
+    let record = encode_settings_record(store, &blocks)?.unwrap_or_default();
     out.write_all(&record)?;
     let mut file_size_bytes = record.len() as u64;
     for number in blocks {
@@ -90,11 +93,6 @@ pub fn export_chain(
         report();
     }
     out.flush()?;
-    Ok(ChainExportSummary {
-        file_size_bytes,
-        omitted_settings: chain_file_settings::settings_omitted_from_export(
-            store,
-            !record.is_empty(),
-        ),
-    })
+    let omitted_settings = settings_omitted_from_export(store, !record.is_empty());
+    Ok(ChainExportSummary { file_size_bytes, omitted_settings })
 }

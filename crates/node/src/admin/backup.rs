@@ -6,7 +6,9 @@
 //! length (8 bytes), and the part or the text of an error. It retains its history until the
 //! connection ends.
 
-use super::socket_protocol::{self, OperatorRequestError, UnixSocketPath};
+use super::socket_protocol::{
+    OperatorRequest, OperatorRequestError, UnixSocketPath, encode_json_line,
+};
 use blockraft_api::ClusterStatus;
 use blockraft_pipeline::observe::{ActiveReadinessFaults, ReadinessFault};
 use blockraft_primitives::{MemberChainKind, MemberMode, limits::OPERATOR_REQUEST_BYTES_MAX};
@@ -68,9 +70,7 @@ impl LiveBackupSource {
             |source| OperatorRequestError::NodeNotRunning { datadir: datadir.to_owned(), source };
         let socket_path = UnixSocketPath::new(datadir).map_err(not_running)?;
         let mut stream = UnixStream::connect(&socket_path.path).map_err(not_running)?;
-        stream.write_all(&socket_protocol::encode_json_line(
-            &socket_protocol::OperatorRequest::Backup,
-        ))?;
+        stream.write_all(&encode_json_line(&OperatorRequest::Backup))?;
         let mut kind = [0];
         if stream.read(&mut kind)? == 0 {
             return Err(OperatorRequestError::ConnectionClosed);
@@ -90,7 +90,7 @@ impl LiveBackupSource {
     }
 
     fn send_request(&mut self, request: &StateTransferRequest) -> io::Result<(u8, Vec<u8>)> {
-        self.stream.write_all(&socket_protocol::encode_json_line(request))?;
+        self.stream.write_all(&encode_json_line(request))?;
         let mut header = [0; 9];
         self.stream.read_exact(&mut header)?;
         let [kind, length @ ..] = header;

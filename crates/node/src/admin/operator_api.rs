@@ -12,8 +12,12 @@ use alloy_primitives::B256;
 use blockraft_api::ClusterStatus;
 use blockraft_cluster::{
     health::PeerMonitor,
-    membership::{MembershipCommand, MembershipCommandResponse, changes},
-    settings::{self, ClusterSettings, SettingsService},
+    membership::{
+        MembershipCommand, MembershipCommandResponse, changes::execute_membership_command,
+    },
+    settings::{
+        self, ClusterSettings, ClusterSettingsCommand, SettingsCommandResponse, SettingsService,
+    },
 };
 use blockraft_external_blocks::follow::FollowService;
 use blockraft_primitives::limits::{OPERATOR_REQUEST_BYTES_MAX, OPERATOR_REQUEST_COUNT_MAX};
@@ -63,17 +67,15 @@ pub async fn change_members(
 /// resulting settings.
 pub async fn send_settings_command(
     datadir: &Path,
-    command: settings::ClusterSettingsCommand,
+    command: ClusterSettingsCommand,
 ) -> Result<ClusterSettings, OperatorRequestError> {
     match send_operator_request(datadir, &OperatorRequest::Settings(command)).await? {
-        settings::SettingsCommandResponse::Done(settings) => Ok(*settings),
-        settings::SettingsCommandResponse::Refused(reason) => {
-            Err(OperatorRequestError::Refused(reason))
-        }
-        settings::SettingsCommandResponse::Allowlist { list, error } => {
+        SettingsCommandResponse::Done(settings) => Ok(*settings),
+        SettingsCommandResponse::Refused(reason) => Err(OperatorRequestError::Refused(reason)),
+        SettingsCommandResponse::Allowlist { list, error } => {
             Err(OperatorRequestError::Refused(settings::allowlist_refusal_message(&list, error)))
         }
-        settings::SettingsCommandResponse::NotLeader => Err(OperatorRequestError::NoLeader),
+        SettingsCommandResponse::NotLeader => Err(OperatorRequestError::NoLeader),
     }
 }
 
@@ -176,14 +178,10 @@ impl OperatorRequestHandler {
         }
         // Decoding bytes reuses the decoders of the peers' messages.
         let response = match serde_json::from_slice(request.as_bytes())? {
-            OperatorRequest::Members(command) => encode_json_line(
-                &changes::execute_membership_command(
-                    &self.monitor,
-                    &self.backups.cluster_status,
-                    &command,
-                )
-                .await,
-            ),
+            OperatorRequest::Members(command) => {
+                let status = &self.backups.cluster_status;
+                encode_json_line(&execute_membership_command(&self.monitor, status, &command).await)
+            }
             OperatorRequest::Backup => return self.backups.serve_backup(stream).await,
             OperatorRequest::Settings(command) => {
                 encode_json_line(&self.settings.execute(&command).await)

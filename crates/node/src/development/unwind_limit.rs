@@ -1,7 +1,7 @@
 //! Limits the depth of a revert to what a majority of the voters can apply, and to blocks that can
 //! be built on.
 
-use blockraft_cluster::health::{StateHistoryRange, majority_unwind_depth};
+use blockraft_cluster::health::{StateHistoryRange, query_majority_history};
 use blockraft_pipeline::peers::PeerClient;
 use blockraft_primitives::{DevelopmentCommand, limits::DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX};
 use blockraft_storage::Store;
@@ -18,12 +18,8 @@ pub(super) async fn with_unwind_limit(
     }
     let mut local = StateHistoryRange::from_store(store);
     local.oldest = local.oldest.max(oldest_valid_parent(store));
-    let majority = majority_unwind_depth::query_majority_history(
-        store,
-        peers,
-        local.oldest_guaranteed_block(store.head_number()),
-    )
-    .await?;
+    let wanted = local.oldest_guaranteed_block(store.head_number());
+    let majority = query_majority_history(store, peers, wanted).await?;
     let blocks = local.blocks.min(majority.blocks);
     let oldest = local.oldest.max(majority.oldest);
     Some(if blocks < DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX || oldest > 0 {

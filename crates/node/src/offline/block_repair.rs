@@ -1,7 +1,6 @@
 //! Repairs the stored blocks of a stopped data directory.
 
-use super::{MaintenanceStore, RepairSourcePeer};
-use crate::offline::OfflineError;
+use super::{MaintenanceStore, OfflineError, RepairSourcePeer};
 use blockraft_cluster::maintenance::{
     FetchBlocksRequest, block_fetch_channel, serve_block_requests,
 };

@@ -1,7 +1,6 @@
 //! Disaster recovery from a surviving member of a cluster that has permanently lost its majority.
 
-use super::MaintenanceStore;
-use crate::offline::OfflineError;
+use super::{MaintenanceStore, OfflineError};
 use alloy_primitives::B256;
 use blockraft_primitives::{NodeId, RaftLogPosition, node_number_from_raft_id};
 use blockraft_raft::{

@@ -1,7 +1,6 @@
 //! Resets a data directory whose chain is being abandoned.
 
-use super::auto_repair::retry_while_locked;
-use crate::offline::OfflineError;
+use super::{OfflineError, auto_repair::retry_while_locked};
 use blockraft_cluster::membership::advance_mark_if_unused;
 use blockraft_membership::ClientActivityCounters;
 use blockraft_pipeline::run_blocking_task;

@@ -1,12 +1,12 @@
 //! Repairs the shards of a stopped data directory with the state of a running member.
 
 use super::{
-    MaintenanceStore, ShardRebuildSource, StateRepairReport, StateScrubProgress, StateScrubReport,
+    MaintenanceStore, OfflineError, ShardRebuildSource, StateRepairReport, StateScrubProgress,
+    StateScrubReport,
     shard_rebuild::{repair_state_with, roll_forward_from_log},
 };
-use crate::offline::OfflineError;
 use blockraft_cluster::compat::unsupported_release;
-use blockraft_pipeline::peers::{PeerStateSource, state_download};
+use blockraft_pipeline::peers::{PeerStateSource, fetch_transfer_part};
 use blockraft_primitives::node_number_from_raft_id;
 use blockraft_raft::{PeerTransport, PeerTransportConfig, TaskSpawner, TransportSecurity};
 use blockraft_storage::state_transfer::{self, StateTransferRequest};
@@ -53,11 +53,8 @@ pub fn repair_state_from_peer(
             )));
         }
         transport.set_address(id, &peer.address);
-        let probe = runtime.block_on(state_download::fetch_transfer_part(
-            &transport,
-            id,
-            StateTransferRequest::Summary,
-        ));
+        let summary = fetch_transfer_part(&transport, id, StateTransferRequest::Summary);
+        let probe = runtime.block_on(summary);
         if probe.is_err_and(|error| unsupported_release::donor_lacks_state_transfer(&error)) {
             return Err(failed(
                 "the peer's release is too old to serve the state: upgrade it".to_owned(),

@@ -1,15 +1,15 @@
 //! Rebuilds shards, to locate damage in the existing ones and to replace them.
 
 use super::{
-    DataCorruptionReport, MaintenanceStore, StateScrubProgress, StateScrubReport, scrub_state,
+    DataCorruptionReport, MaintenanceStore, OfflineError, StateScrubProgress, StateScrubReport,
+    scrub_state,
 };
-use crate::offline::OfflineError;
 use alloy_consensus::Header;
 use blockraft_execution::execute_block;
 use blockraft_pipeline::ChainError;
 use blockraft_primitives::{LogEntry, SealedBlock, StateDiff};
 use blockraft_replica::ReplicaError;
-use blockraft_storage::state_transfer;
+use blockraft_storage::state_transfer::StateTransferProgress;
 use serde::Serialize;
 use std::{
     collections::BTreeSet,
@@ -108,7 +108,7 @@ pub fn repair_state(
 pub fn repair_state_by_reexecution(
     maintenance: &mut MaintenanceStore,
     report: &StateScrubReport,
-    on_execute_progress: &mut dyn FnMut(state_transfer::StateTransferProgress),
+    on_execute_progress: &mut dyn FnMut(StateTransferProgress),
     on_scrub_progress: &(dyn Fn(StateScrubProgress) + Sync),
 ) -> Result<StateRepairReport, OfflineError> {
     let total = maintenance.head().number;
@@ -118,19 +118,9 @@ pub fn repair_state_by_reexecution(
             &mut |settings, block, state| {
                 let SealedBlock { header, transactions, ommers, withdrawals, .. } = block;
                 let withdrawals = withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
-                on_execute_progress(state_transfer::StateTransferProgress {
-                    done: header.number,
-                    total,
-                });
-                Ok(execute_block(
-                    settings.spec(),
-                    state,
-                    header,
-                    transactions,
-                    ommers,
-                    withdrawals,
-                )?
-                .diff)
+                on_execute_progress(StateTransferProgress { done: header.number, total });
+                let spec = settings.spec();
+                Ok(execute_block(spec, state, header, transactions, ommers, withdrawals)?.diff)
             },
         )?;
         Ok(ShardRebuildSource::Blocks)

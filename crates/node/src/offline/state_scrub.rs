@@ -1,8 +1,7 @@
 //! Scrubs the state of a stopped data directory: rehashes every subtree from the flat state and
 //! compares the root with the header's.
 
-use super::{DataCorruptionReport, MaintenanceStore};
-use crate::offline::OfflineError;
+use super::{DataCorruptionReport, MaintenanceStore, OfflineError};
 use alloy_primitives::B256;
 use blockraft_storage::{PagePrefetcher, StateRecordCounts};
 use blockraft_trie::{StreamingSubtrieHasher, SubtrieRoot, assemble_state_root};
