@@ -11,7 +11,6 @@ use super::{
 use alloy_primitives::B256;
 use blockraft_api::ClusterStatus;
 use blockraft_cluster::{
-    health::PeerMonitor,
     membership::{
         MembershipCommand, MembershipCommandResponse, changes::execute_membership_command,
     },
@@ -44,7 +43,6 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Handles the requests on the operator's socket, with the services that they need.
 pub(crate) struct OperatorRequestHandler {
-    pub(crate) monitor: Arc<PeerMonitor>,
     pub(crate) backups: BackupService,
     pub(crate) settings: SettingsService,
     pub(crate) follow: Arc<FollowService>,
@@ -179,8 +177,9 @@ impl OperatorRequestHandler {
         // Decoding bytes reuses the decoders of the peers' messages.
         let response = match serde_json::from_slice(request.as_bytes())? {
             OperatorRequest::Members(command) => {
+                let monitor = &self.settings.monitor;
                 let status = &self.backups.cluster_status;
-                encode_json_line(&execute_membership_command(&self.monitor, status, &command).await)
+                encode_json_line(&execute_membership_command(monitor, status, &command).await)
             }
             OperatorRequest::Backup => return self.backups.serve_backup(stream).await,
             OperatorRequest::Settings(command) => {

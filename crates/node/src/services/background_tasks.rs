@@ -430,18 +430,12 @@ impl TaskLauncher<'_> {
         }
         let options = &self.config.block_production;
         let peers = self.peers;
-        let node_id = peers.local_id();
         let tracker = self.spawner.tasks.clone();
-        let recovery = SenderRecoveryService::new(
-            node_id,
-            peers.raft.status(),
-            peers.clone(),
-            tracker,
-            options.sender_recovery_policy,
-        );
+        let recovery =
+            SenderRecoveryService::new(peers.clone(), tracker, options.sender_recovery_policy);
         let gateway = TransactionGateway {
             chain: self.chain.clone(),
-            node_id,
+            node_id: peers.local_id(),
             raft_status: peers.raft.status(),
             cluster: cluster.clone(),
             producer: producer.clone(),
@@ -515,7 +509,6 @@ impl TaskLauncher<'_> {
         cluster: &watch::Receiver<ClusterStatus>,
     ) {
         let context = OperatorRequestHandler {
-            monitor: self.monitor.clone(),
             backups: BackupService {
                 store: self.chain.store.clone(),
                 kind: self.kind,

@@ -74,19 +74,13 @@ pub(crate) type CpuCorePermit = Option<OwnedSemaphorePermit>;
 
 impl SenderRecoveryService {
     /// Creates the service, which shares its work as `policy` allows.
-    pub fn new(
-        node_id: NodeId,
-        raft_status: watch::Receiver<RaftStatus>,
-        peers: PeerClient,
-        task_tracker: TaskTracker,
-        policy: SenderRecoveryPolicy,
-    ) -> Self {
+    pub fn new(peers: PeerClient, task_tracker: TaskTracker, policy: SenderRecoveryPolicy) -> Self {
         let balancer = Mutex::new(SenderRecoveryBalancer::new(policy));
         let core_permits = Arc::new(Semaphore::new(rayon::current_num_threads()));
         LazyLock::force(&RECOVERER);
         Self {
-            node_id,
-            raft_status,
+            node_id: peers.local_id(),
+            raft_status: peers.raft.status(),
             peers,
             task_tracker,
             clock: MonotonicClock::start(),
