@@ -25,8 +25,8 @@ use staged_block::StagedReplayBlock;
 use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
 use tokio::task::spawn_blocking;
 
-/// The height that marks a work unit as part of a replayed block; no block of a chain has it. Such a
-/// work unit's parent hash is the hash of the upload.
+/// The height that marks a work unit as part of a replayed block; no block of a chain has it. Such
+/// a work unit's parent hash is the hash of the upload.
 pub(crate) const REPLAY_WIRE_HEIGHT: u64 = 0;
 /// How long a member may take to receive and decode a block for replay.
 const STAGE_BLOCK_TIMEOUT: Duration = Duration::from_secs(20);

@@ -1,7 +1,7 @@
 //! One member of a cluster: its configuration, and the start and stop of all its tasks.
 //!
-//! **Public API**: [`NodeServices`], [`offline`], [`operator_api`] and [`backup`], with the types of
-//! lower crates that the commands need. Each folder imports only those before it.
+//! **Public API**: [`NodeServices`], [`offline`], [`operator_api`] and [`backup`], with the types
+//! of lower crates that the commands need. Each folder imports only those before it.
 //!
 //! - `development/` passes test methods and a fork's base values to the leader.
 //! - `offline/` scrubs, repairs, restores, resets, recovers and takes over a stopped directory.

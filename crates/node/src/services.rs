@@ -131,7 +131,7 @@ impl NodeServices {
         &self.spawner
     }
 
-    /// Returns whether the chain is served read-only; see [`blockraft_pipeline::modes::is_read_only_chain`].
+    /// Returns whether the chain is served read-only; see [`crate::is_read_only_chain`].
     pub fn is_read_only(&self) -> bool {
         self.tasks.kind.mode == MemberMode::ReadOnly
     }

@@ -10,7 +10,7 @@ use std::{sync::Arc, thread};
 
 impl PayloadExecutor {
     /// Executes a block using its access list, while running `on_diff` on its state diff. Returns
-    /// `None` if the list does not match or the block is invalid; [`PayloadExecutor::execute_payload`]
+    /// `None` if the list does not match or the block is invalid; [`Self::execute_payload`]
     /// determines which.
     pub(crate) fn execute_with_bal<T>(
         &self,

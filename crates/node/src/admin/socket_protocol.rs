@@ -24,7 +24,8 @@ pub(super) enum OperatorRequest {
     /// [`settings::SettingsCommandResponse`].
     Settings(settings::ClusterSettingsCommand),
     /// Stops following the upstream and takes its chain over, optionally at a given block. The
-    /// response is a [`blockraft_external_blocks::follow::ChainTakeOverReport`] or the reason for a refusal.
+    /// response is a [`blockraft_external_blocks::follow::ChainTakeOverReport`] or the reason for a
+    /// refusal.
     TakeOver(Option<B256>),
     /// Reports this member's local view of the cluster. The response is a
     /// [`blockraft_api::ClusterStatus`].

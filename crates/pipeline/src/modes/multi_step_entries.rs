@@ -82,8 +82,8 @@ impl ReplicatedChain {
         Ok(result)
     }
 
-    /// Records an unwind for filters and subscriptions. `replaced_numbers` are the blocks of a chain
-    /// that was replaced as a whole, of which the events hold only the last.
+    /// Records an unwind for filters and subscriptions. `replaced_numbers` are the blocks of a
+    /// chain that was replaced as a whole, of which the events hold only the last.
     fn record_unwind(
         &self,
         index: u64,
