@@ -126,10 +126,14 @@ impl BlockReplayService {
 
     /// Decodes a block and holds it in memory instead of the previous one, so that this member can
     /// execute it or its work units.
-    pub async fn stage(&self, rlp: Bytes) -> Result<(), BlockReplayError> {
-        let block = spawn_blocking(move || StagedReplayBlock::decode(&rlp)).await?;
-        *self.staged_block.lock() = Some(Arc::new(block.map_err(BlockReplayError::Decode)?));
-        Ok(())
+    pub async fn stage(self: &Arc<Self>, rlp: Bytes) -> Result<(), BlockReplayError> {
+        let service = self.clone();
+        spawn_blocking(move || -> Result<(), BlockReplayError> {
+            let block = StagedReplayBlock::decode(&rlp).map_err(BlockReplayError::Decode)?;
+            *service.staged_block.lock() = Some(Arc::new(block));
+            Ok(())
+        })
+        .await?
     }
 
     /// Returns the staged block, if its RLP has this hash.
