@@ -64,7 +64,7 @@ impl StoredTrieSource {
     }
 
     /// Converts a trie error, preferring the storage error that caused it if there is one.
-    pub(super) fn to_node_error(&self, error: TrieError) -> ChainError {
+    pub(super) fn to_chain_error(&self, error: TrieError) -> ChainError {
         self.first_error.lock().take().map_or(ChainError::Trie(error), ChainError::State)
     }
 
@@ -91,7 +91,7 @@ impl StoredTrieSource {
             writer.add(built.branch_records(), kind)?;
             Ok(built)
         };
-        load().map_err(|error| self.to_node_error(error))
+        load().map_err(|error| self.to_chain_error(error))
     }
 
     /// Runs a read unless the request was cancelled, and records the first error.

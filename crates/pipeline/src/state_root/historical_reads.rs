@@ -88,7 +88,7 @@ impl HeadStateTrie {
             let opened = pool.install(|| historical.open(&trie_store, block, version, is_stopped));
             *self.historical_tries.last_trie.lock() = Some(historical);
             let (mut trie, source) = opened?;
-            pool.install(|| read(&mut trie)).map_err(|error| source.to_node_error(error))
+            pool.install(|| read(&mut trie)).map_err(|error| source.to_chain_error(error))
         })
     }
 

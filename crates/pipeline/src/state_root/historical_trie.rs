@@ -83,7 +83,7 @@ impl HistoricalTrie {
             *partition = Some(BuiltSubtrie::load(prefix as u8, &*source, &budget, None)?);
             Ok(())
         });
-        loaded.map_err(|error| source.to_node_error(error))?;
+        loaded.map_err(|error| source.to_chain_error(error))?;
         let mut trie = StateTrie::open(self.partitions.iter().flatten().cloned(), source.clone());
         let number = block.number;
         let got = trie.root();

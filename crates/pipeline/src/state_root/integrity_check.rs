@@ -25,7 +25,7 @@ impl HeadStateTrie {
         source.before_read = Some(before_read);
         let load = || BuiltSubtrie::load(prefix, &source, &TrieMemoryBudget::new(0), None);
         let built = self.on_scrub_thread(load)?;
-        Ok(built.map_err(|error| source.to_node_error(error))?.root())
+        Ok(built.map_err(|error| source.to_chain_error(error))?.root())
     }
 
     /// Runs `work` on the single thread of the scrub (the background state check), which confines
