@@ -7,7 +7,7 @@
 
 use blockraft_rpc_transport::protocol::MembershipReport;
 
-/// Decides which cluster the forwarding proxy serves, from the memberships that the probed
+/// Decides which cluster the forwarder serves, from the memberships that the probed
 /// addresses report.
 #[derive(Debug)]
 pub(super) struct ClusterIdentity {

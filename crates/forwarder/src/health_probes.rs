@@ -17,7 +17,7 @@ use std::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-/// Interval between the forwarding proxy's health probes of a member.
+/// Interval between the forwarder's health probes of a member.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// A member that does not respond to a probe within this time is considered down.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);

@@ -20,7 +20,7 @@ use std::{
 /// exceed the size of a request's head.
 const DEADLINES_PER_PROBE_MAX: usize = 16 * 1024;
 
-/// Issues the ids and deadlines that the forwarding proxy attaches to requests.
+/// Issues the ids and deadlines that the forwarder attaches to requests.
 pub(super) struct RequestIdDeadlineIssuer {
     forwarder_id: u64,
     next_sequence: AtomicU64,

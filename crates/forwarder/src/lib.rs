@@ -39,7 +39,7 @@ use std::time::Duration;
 
 /// How long a stopping forwarder waits for a running request, such as one that awaits a receipt.
 const STOP_TIMEOUT: Duration = Duration::from_millis(RPC_SEND_SYNC_TIMEOUT_MS_MAX);
-/// Delay before the forwarding proxy retries a request on the same member.
+/// Delay before the forwarder retries a request on the same member.
 const FAILOVER_BACKOFF: Duration = Duration::from_millis(50);
 /// How long a forwarded request or WebSocket waits for a working member.
 const FAILOVER_TIMEOUT: Duration = Duration::from_millis(RPC_FORWARDER_RETRY_TIMEOUT_MS);

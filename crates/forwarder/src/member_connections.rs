@@ -45,16 +45,16 @@ use tokio::{
 };
 use tokio_util::task::TaskTracker;
 
-/// Maximum size of the response to one of the forwarding proxy's own requests, such as a health
+/// Maximum size of the response to one of the forwarder's own requests, such as a health
 /// probe.
 const PROBE_RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// The maximum number of idle connections kept open to each member.
 const IDLE_CONNECTION_COUNT_MAX: usize = 256;
-/// The JSON-RPC call that the forwarding proxy sends with a position or a read barrier. Its result
+/// The JSON-RPC call that the forwarder sends with a position or a read barrier. Its result
 /// is ignored.
 const FRESHNESS_CHECK_CALL: &str = r#"{"jsonrpc":"2.0","id":0,"method":"web3_clientVersion"}"#;
 
-/// The forwarding proxy's view of the cluster's members: their addresses, health and idle
+/// The forwarder's view of the cluster's members: their addresses, health and idle
 /// connections.
 pub(super) struct RpcForwarderBackends {
     pub(super) endpoints: Vec<MemberEndpoint>,

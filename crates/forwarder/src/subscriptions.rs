@@ -7,7 +7,7 @@ use blockraft_rpc_transport::protocol::{
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// The subscriptions of one client's WebSocket by id, from which the forwarding proxy resumes them
+/// The subscriptions of one client's WebSocket by id, from which the forwarder resumes them
 /// on another member.
 #[derive(Debug, Default)]
 pub(super) struct SubscriptionTracker {

@@ -218,7 +218,7 @@ async fn supervise(
     tokio::select! {
         stop = &mut stop => Ok(stop?),
         error = supervisor.watch_until_all_stopped() => Err(error),
-        _ = forwarder.join_next() => anyhow::bail!("the proxy that serves the cluster address stopped unexpectedly: restart the devnet"),
+        _ = forwarder.join_next() => anyhow::bail!("the forwarder that serves the cluster address stopped unexpectedly: restart the devnet"),
         never = health_watch::report_health_changes(plan) => match never {},
         never = load => never,
     }

@@ -20,7 +20,7 @@ pub const CLOCK_HEADER: HeaderName = HeaderName::from_static("x-blockraft-clock"
 /// Identifies one attempt of a client's request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwardedRequestId {
-    /// A random number that identifies one run of a forwarder, the proxy in front of the members.
+    /// A random number that identifies one run of a forwarder.
     pub forwarder: u64,
     /// The request's sequence number within the forwarder's run.
     pub sequence: u64,
@@ -30,7 +30,7 @@ pub struct ForwardedRequestId {
     pub lost_poll_count: u64,
 }
 
-/// The id and deadline that a forwarder (the proxy in front of the members) attaches to a request.
+/// The id and deadline that a forwarder attaches to a request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RequestStamp {
     /// The attempt that this stamp belongs to.
@@ -56,7 +56,7 @@ pub struct DeadlineExtension {
     pub until: ProcessClockTime,
 }
 
-/// A member's report of its clock, from which the forwarding proxy computes request deadlines.
+/// A member's report of its clock, from which the forwarder computes request deadlines.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct ClockReport {
     /// The time of the report.

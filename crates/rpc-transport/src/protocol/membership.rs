@@ -7,7 +7,7 @@ use http::{HeaderName, HeaderValue};
 /// The header of `/readyz` with the cluster id, and each member's Raft id and hashed Raft address.
 pub const MEMBERSHIP_HEADER: HeaderName = HeaderName::from_static("x-blockraft-membership");
 
-/// The cluster id and the members that a node reports to the forwarding proxy's health probe.
+/// The cluster id and the members that a node reports to the forwarder's health probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MembershipReport {
     cluster_id: B256,

@@ -26,7 +26,7 @@ pub const CONTROL_LINE_BYTES_MAX: usize = 1024;
 pub const FORWARDER_LINE_BYTES_MAX: usize =
     CONTROL_LINE_BYTES_MAX + 300 * RPC_BATCH_LEN_MAX as usize + RPC_FORWARDER_FILTER_BYTES_MAX;
 
-/// The JSON line that starts each WebSocket message from the forwarding proxy to a member.
+/// The JSON line that starts each WebSocket message from the forwarder to a member.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ForwarderControlLine {
     /// The rest of the WebSocket message is a client's JSON-RPC request.
@@ -48,7 +48,7 @@ pub enum ForwarderControlLine {
     },
 }
 
-/// The JSON line that starts each WebSocket message from a member to the forwarding proxy.
+/// The JSON line that starts each WebSocket message from a member to the forwarder.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum MemberControlLine {
     /// The rest of the WebSocket message is the response to a request, and is empty if that had

@@ -27,7 +27,7 @@ const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The state of one WebSocket connection: its outgoing queue, read permits and subscriptions.
 pub(crate) struct WebSocketSession {
     pub(crate) sender: WebSocketSender,
-    /// Whether the client is a forwarding proxy, with which the member speaks the protocol of
+    /// Whether the client is a forwarder, with which the member speaks the protocol of
     /// resumable WebSockets.
     is_resumable: bool,
     /// The source of the notifications' log positions; `None` for a direct client.
@@ -47,7 +47,7 @@ pub(crate) struct WebSocketMessageContext {
     /// Tasks of new subscriptions. They start after the response, so that the client knows their
     /// ids.
     subscription_tasks: Mutex<Vec<BoxFuture<'static, ()>>>,
-    /// The subscriptions that this message added and removed, which the forwarding proxy gets with
+    /// The subscriptions that this message added and removed, which the forwarder gets with
     /// the response.
     subscription_changes: Mutex<SubscriptionChanges>,
 }
@@ -83,7 +83,7 @@ impl WebSocketSession {
         }
     }
 
-    /// Marks the client as a forwarding proxy, whose subscriptions can be resumed on another
+    /// Marks the client as a forwarder, whose subscriptions can be resumed on another
     /// member.
     pub(crate) fn into_resumable(self, backend: &Arc<dyn RpcBackend>) -> Self {
         Self { is_resumable: true, position_source: Some(backend.clone()), ..self }
@@ -100,7 +100,7 @@ impl WebSocketMessageContext {
         }
     }
 
-    /// Returns whether the message came from a forwarding proxy, on a WebSocket whose subscriptions
+    /// Returns whether the message came from a forwarder, on a WebSocket whose subscriptions
     /// can be resumed on another member.
     pub(crate) fn is_resumable(&self) -> bool {
         self.session.is_resumable
@@ -206,7 +206,7 @@ impl SubscriptionSender {
         self.send(text, reservation).await
     }
 
-    /// Notifies the forwarding proxy that all notifications up to `cursor` have been sent.
+    /// Notifies the forwarder that all notifications up to `cursor` have been sent.
     pub(crate) async fn send_checkpoint(
         &self,
         cursor: HeadHistoryCursor,

@@ -49,7 +49,7 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     });
 }
 
-/// Serves `eth_subscribe`. A forwarding proxy also gets what it needs to resume the subscription on
+/// Serves `eth_subscribe`. A forwarder also gets what it needs to resume the subscription on
 /// another member.
 fn subscribe(
     api: &Arc<RpcApi>,

@@ -244,7 +244,7 @@ pub(super) fn refuse_known_transaction(
     hash: &B256,
     response: SendResponseKind,
 ) -> RpcResult<()> {
-    // The client has sent it once, and the proxy's earlier attempt has made it known.
+    // The client has sent it once, and the forwarder's earlier attempt has made it known.
     if is_retried_request() {
         return Ok(());
     }

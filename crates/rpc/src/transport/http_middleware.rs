@@ -47,7 +47,7 @@ pub(crate) struct HttpAccessMiddleware {
     pub(crate) metrics: Option<Arc<MetricsSource>>,
     /// The web UI; `None` if it is disabled.
     pub(crate) ui: Option<WebUi>,
-    /// The deadlines of the requests that came through the forwarding proxy, whose health probes
+    /// The deadlines of the requests that came through the forwarder, whose health probes
     /// extend them.
     pub(crate) deadlines: RequestDeadlines,
 }
@@ -123,7 +123,7 @@ impl HttpAccessMiddleware {
         }
     }
 
-    /// Handles the headers of a `/readyz` probe that only the forwarding proxy uses.
+    /// Handles the headers of a `/readyz` probe that only the forwarder uses.
     fn serve_forwarder_probe(&self, request: &HeaderMap, response: &mut HeaderMap) {
         if let Some(extension) = from_json_header(request, DEADLINE_EXTENSION_HEADER) {
             self.deadlines.extend(&extension);

@@ -22,7 +22,7 @@ use std::{mem::take, sync::Arc};
 use tokio::time::Instant;
 
 impl RpcPort {
-    /// Responds to a request that came through the forwarding proxy, within the deadline that the
+    /// Responds to a request that came through the forwarder, within the deadline that the
     /// proxy attached. Also returns the cursors of the filters that it has installed or polled.
     pub(super) async fn respond_stamped(
         &self,
@@ -70,7 +70,7 @@ impl RpcPort {
     }
 }
 
-/// Returns the task that serves a WebSocket message from the forwarding proxy. A resumed
+/// Returns the task that serves a WebSocket message from the forwarder. A resumed
 /// subscription exists when this returns, so that a later message can end it.
 pub(super) fn accept_forwarder_message(
     port: &Arc<RpcPort>,
@@ -132,7 +132,7 @@ pub(super) fn accept_forwarder_message(
     }
 }
 
-/// Responds to a client's WebSocket message that the proxy has forwarded, then starts the
+/// Responds to a client's WebSocket message that came through the forwarder, then starts the
 /// subscriptions that it requested.
 async fn respond_to_forwarded_request(
     port: Arc<RpcPort>,

@@ -77,7 +77,7 @@ impl RpcApi {
         let retried = if is_retried_request() { raw_transactions.clone() } else { Vec::new() };
         let mut verdicts = self.admit_transactions(raw_transactions, false).await;
 
-        // The proxy's earlier attempt may have reached the log, or may still do so.
+        // The forwarder's earlier attempt may have reached the log, or may still do so.
         for (verdict, raw) in verdicts.iter_mut().zip(&retried) {
             if verdict.as_ref().is_err_and(TxSubmitError::is_temporary_refusal) {
                 *verdict = Err(TxSubmitError::OutcomeUnknown { hash: raw_transaction_hash(raw) });
