@@ -100,7 +100,7 @@ fn format_next_steps(args: &ClusterRecoveryArgs, is_only_log_lost: bool) -> Stri
     let datadir = terminal_output::shell_quote(&args.datadir);
     match args.cluster_name.as_ref().filter(|_| args.force_new_cluster) {
         Some(name) => format!(
-            "This node is now the only member of cluster {name}. Start it without --members and --cluster-name.\n\
+            "This node is now the only member of cluster {name}. Start it without --members, and with this --cluster-name or none.\n\
              Then add the other members one at a time, and start each with an empty data directory only after\n\
              adding it (back up its old directory first): blockraft member add --help"
         ),
