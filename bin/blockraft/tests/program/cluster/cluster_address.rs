@@ -180,8 +180,23 @@ async fn shared_rpc_endpoint_survives_member_crash_hang_and_quorum_loss() {
         assert_eq!(expect_result(&failed.client(), "eth_accounts", json!([])).await[0], ALICE);
     }
     run_on_datadir(dir.path(), &["member", "list"]).unwrap();
+    let mut survivors = vec![1, 2, 3];
     for _ in 0..2 {
-        let failed = net.node(serving_member_id(&cluster).await);
+        // The last member may serve a read only if it has applied all that the others have shown.
+        let shown = expect_result(&cluster, "blockraft_status", json!([])).await;
+        let serving = shown["nodeId"].as_u64().unwrap();
+        survivors.retain(|id| *id != serving);
+        for id in &survivors {
+            let member = net.node(*id).client();
+            eventually("the survivor catches up", OPERATION_TIMEOUT, async || {
+                let status = expect_result(&member, "blockraft_status", json!([])).await;
+                let applied = status["appliedIndex"].as_u64().unwrap();
+                (applied >= shown["appliedIndex"].as_u64().unwrap()).then_some(())
+            })
+            .await;
+        }
+
+        let failed = net.node(serving);
         failed.kill();
         eventually("another member", OPERATION_TIMEOUT, async || {
             (serving_member_id(&cluster).await != failed.id).then_some(())
