@@ -439,8 +439,8 @@ impl<C> BlockProducer<C> {
     /// would make includable.
     fn has_executable_transactions(&self, chain: &impl ChainView) -> bool {
         let overrides = TestOverrides::read(chain);
-        let parent =
-            self.proposed_blocks.last().map_or(overrides.head(), |(_, block)| &block.header);
+        let head = overrides.head();
+        let parent = self.proposed_blocks.last().map_or(head, |(_, block)| &block.header);
         let base_fee = next_base_fee(&chain.settings(), &overrides, parent);
         let reachable_fee = base_fee.unwrap_or(0).min(MIN_PROTOCOL_BASE_FEE);
         let proposed_tx_count: usize =

@@ -13,7 +13,7 @@ pub struct TestOverrides {
     /// The number of blocks between the head and the block that these overrides are for.
     unapplied_count: u64,
     /// The controls that remain after those blocks; `None` if there are none.
-    remaining_controls: Option<DevelopmentControls>,
+    remaining_controls: Option<Box<DevelopmentControls>>,
 }
 
 impl TestOverrides {
@@ -34,7 +34,7 @@ impl TestOverrides {
     /// Returns the overrides that remain after `count` further blocks have consumed theirs.
     pub(crate) fn after_blocks(mut self, count: usize) -> Self {
         for _ in 0..count {
-            self.remaining_controls = Some(self.controls().after_block());
+            self.remaining_controls = Some(Box::new(self.controls().after_block()));
             self.unapplied_count += 1;
         }
         self
@@ -58,7 +58,7 @@ impl TestOverrides {
 
     /// Returns the mining and time settings of the block.
     pub(crate) fn controls(&self) -> &DevelopmentControls {
-        self.remaining_controls.as_ref().unwrap_or(&self.development.controls)
+        self.remaining_controls.as_deref().unwrap_or(&self.development.controls)
     }
 
     /// Returns whether the block has its gas limit at once, instead of approaching it.
