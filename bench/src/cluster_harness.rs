@@ -4,6 +4,7 @@
 pub(crate) mod background_load;
 pub(crate) mod cgroup;
 pub(crate) mod metrics_scraper;
+pub(crate) mod sealing;
 mod serial_reexecution;
 
 use crate::{
@@ -79,11 +80,14 @@ impl CpuQuotaArgs {
             .any(|line| line.split('=').next().map(str::trim) == Some("distribution"))
     }
 
-    /// Returns these options with distributed execution switched off.
-    pub(crate) fn without_sharing(&self) -> Self {
-        let mut args = self.clone();
-        args.setting.push("distribution = \"off\"".to_owned());
-        args
+    /// Switches distributed execution off.
+    pub(crate) fn disable_sharing(&mut self) {
+        self.setting.push("distribution = \"off\"".to_owned());
+    }
+
+    /// Selects another `blockraft` program.
+    pub(crate) fn set_binary(&mut self, path: &Path) {
+        self.bin = Some(path.to_owned());
     }
 }
 
@@ -240,11 +244,7 @@ impl ScenarioCluster {
         // A node makes as many threads as it has cores when it starts.
         cgroups.iter().try_for_each(|group| group.set_cpu_quota(Some(100 * cores)))?;
         let genesis = dir.join("genesis.json");
-        let mut genesis_json = genesis_without_blobs(include_str!("../../genesis/stress-10k.json"));
-        for (address, account) in contracts {
-            genesis_json["alloc"][format!("{address:#x}")] = serde_json::to_value(account)?;
-        }
-        fs::write(&genesis, genesis_json.to_string())?;
+        fs::write(&genesis, scenario_genesis(contracts)?.to_string())?;
         let mut settings = format!("{SLOW_ELECTION_SETTINGS}block-time = {:?}\n", args.block_time);
         args.setting.iter().for_each(|line| settings.extend([line.as_str(), "\n"]));
         let cluster = LocalCluster::start(&LocalClusterConfig {
@@ -289,6 +289,18 @@ impl ScenarioCluster {
             None => Ok(()),
         }
     }
+}
+
+/// Returns the stress-test genesis with `contracts`. Its last hardfork is Shanghai, so that no node
+/// loads the KZG setup.
+pub(crate) fn scenario_genesis(
+    contracts: &BTreeMap<Address, GenesisAccount>,
+) -> anyhow::Result<serde_json::Value> {
+    let mut genesis = genesis_without_blobs(include_str!("../../genesis/stress-10k.json"));
+    for (address, account) in contracts {
+        genesis["alloc"][format!("{address:#x}")] = serde_json::to_value(account)?;
+    }
+    Ok(genesis)
 }
 
 /// Waits until all running members have `head`, and checks that every block up to it is the same on

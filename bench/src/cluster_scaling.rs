@@ -1,31 +1,35 @@
 //! `blockraft-bench scale`: throughput of clusters of several sizes, when each node has the same
 //! small share of a core.
 
+mod cpu_model;
 mod paired_ratio;
+mod program_comparison;
 mod report;
+mod run_result;
 mod schedule;
-mod workloads;
+pub(crate) mod workloads;
 
 use crate::{
+    child_process::blockraft_binary,
     cluster_harness::{
         CLUSTER_SETTLE_TIMEOUT, CpuQuotaArgs, ScenarioCluster, ScenarioCpuQuotas, ScenarioRunner,
-        cgroup::Cgroup, metrics_scraper, verify_chain_agreement,
+        cgroup::Cgroup, metrics_scraper, sealing, verify_chain_agreement,
     },
     http_client::HttpEndpoint,
     state_storage::clock_seconds,
     stdout::BenchOutputFormat,
     workload_file::SignedWorkload,
-    workload_generator::realistic_traffic::GeneratedTraffic,
-    workload_sender::{SendWorkloadOptions, send_workload},
+    workload_sender::{SendWorkloadOptions, send_workload, send_workload_then},
 };
 use alloy_primitives::keccak256;
 use anyhow::{Context, ensure};
 use clap::Args;
 use nix::time::ClockId;
-use report::{ClusterScalingReport, ClusterScalingRunResult, CpuSpeedCalibration};
+use report::{ClusterScalingReport, CpuSpeedCalibration};
+use run_result::ClusterScalingRunResult;
 use schedule::{ClusterScalingPlan, ClusterScalingRunConfig, ScheduledScalingRun};
 use std::path::PathBuf;
-use workloads::{ClusterScalingWorkload, WorkloadChoice};
+use workloads::{ClusterScalingWorkload, PreparedWorkload, WorkloadChoice};
 
 /// Number of hashes in the calibration loop, which detects changes in machine speed.
 const CALIBRATION_HASHES: u32 = 200_000;
@@ -41,14 +45,19 @@ pub(crate) struct ClusterScalingBenchArgs {
     #[arg(long, value_enum, value_delimiter = ',', default_values = ["transfer", "erc20"])]
     workloads: Vec<WorkloadChoice>,
     /// Number of transactions per run of `transfer`, `erc20`, `wallet`, `voting` and `token`. The
-    /// other workloads are heavier, and send 30 % as many.
-    #[arg(long, default_value_t = 20_000)]
-    count: u64,
+    /// other workloads are heavier, and send 30 % as many. By default, each workload sends enough
+    /// to fill one segment file, so that the cost of sealing blocks is included.
+    #[arg(long)]
+    count: Option<u64>,
+    /// Compare each size with the same size of this `blockraft` program, such as the previous
+    /// release, instead of with the first size. Only these pairs run.
+    #[arg(long, value_name = "PROGRAM")]
+    baseline: Option<PathBuf>,
     /// Number of senders. Synthetic workloads use at most one sender per transaction.
     #[arg(long, default_value_t = 10_000)]
     accounts: usize,
-    /// Number of times to compare each cluster size with the first size in `--nodes`. The two run
-    /// one after the other, and take turns going first. The median throughput ratio is reported.
+    /// Number of times to compare each cluster size with the first size, or with `--baseline`. The
+    /// two run one after the other, and take turns going first. The median ratio is reported.
     #[arg(long, default_value_t = 3)]
     repeats: u32,
     /// CPU quota of each node, in percent of a core. Quotas need root; 0 disables them.
@@ -67,7 +76,7 @@ pub(crate) struct ClusterScalingBenchArgs {
     #[arg(long)]
     no_whole: bool,
     /// Timeout of each run, in seconds.
-    #[arg(long, default_value_t = 120)]
+    #[arg(long, default_value_t = 600)]
     timeout: u64,
     /// Save every node's `/metrics` to this folder after each run.
     #[arg(long)]
@@ -88,6 +97,7 @@ impl ClusterScalingBenchArgs {
             quota: self.quota,
             includes_sharing_off: !self.quotas.sets_distribution(),
             includes_equal_cpu: !self.no_whole,
+            compares_programs: self.baseline.is_some(),
         }
     }
 }
@@ -102,6 +112,12 @@ pub(crate) async fn run(
         args.repeats > 0 && !args.nodes.is_empty(),
         "--repeats must be at least 1, and --nodes must not be empty"
     );
+    args.quotas.binary()?;
+    if let Some(path) = &args.baseline {
+        ensure!(path.is_file(), "the program of --baseline, {}, does not exist", path.display());
+        blockraft_binary(Some(path))?;
+    }
+
     let scenario = ScenarioRunner::new("scale", &args.quotas, format)?;
     scenario.run(measure_scaling(args, &scenario)).await
 }
@@ -131,7 +147,7 @@ struct ClusterScalingBenchmark<'a> {
     scenario: &'a ScenarioRunner,
     /// The CPU quotas; `None` if the run has none.
     quotas: Option<ScenarioCpuQuotas>,
-    workloads: Vec<(ClusterScalingWorkload, GeneratedTraffic)>,
+    workloads: Vec<(ClusterScalingWorkload, PreparedWorkload)>,
     calibration: CpuSpeedCalibration,
     /// Sequence number of the current run.
     run_number: u32,
@@ -144,7 +160,8 @@ impl<'a> ClusterScalingBenchmark<'a> {
     ) -> anyhow::Result<Self> {
         let quotas = (args.quota > 0).then(|| ScenarioCpuQuotas::new(&args.quotas)).transpose()?;
         let sign = |kind: ClusterScalingWorkload| {
-            Ok((kind, kind.generate(args.count, args.accounts, scenario.format)?))
+            let count = args.count.map(|count| kind.scaled_count(count));
+            Ok((kind, kind.prepare(count, args.accounts, scenario.format)?))
         };
         let workloads = args.workload_kinds().map(sign).collect::<anyhow::Result<_>>()?;
         let calibration = CpuSpeedCalibration::default();
@@ -163,6 +180,7 @@ impl<'a> ClusterScalingBenchmark<'a> {
         self.calibration.record_hash_rate(speed_before);
         self.calibration.record_hash_rate(speed_after);
         Ok(ClusterScalingRunResult {
+            repetition: scheduled.repetition,
             group: scheduled.group,
             is_baseline: scheduled.is_baseline,
             hashes_per_ms: speed_before.midpoint(speed_after),
@@ -180,38 +198,51 @@ impl<'a> ClusterScalingBenchmark<'a> {
         std::fs::create_dir(&dir)?;
 
         let cores = config.quota.div_ceil(100).max(1);
-        let traffic = self.workloads.iter().find(|(kind, _)| *kind == config.kind);
-        let (_, traffic) =
-            traffic.context("no signed transactions were prepared for this workload")?;
-        let args = if config.is_sharing_off {
-            &self.args.quotas.without_sharing()
-        } else {
-            &self.args.quotas
-        };
+        let prepared = self.workloads.iter().find(|(kind, _)| *kind == config.kind);
+        let (_, prepared) =
+            prepared.context("no signed transactions were prepared for this workload")?;
+        let mut args = self.args.quotas.clone();
+        if config.is_sharing_off {
+            args.disable_sharing();
+        }
+        if let Some(path) = self.args.baseline.as_ref().filter(|_| config.is_baseline_program) {
+            args.set_binary(path);
+        }
         let quotas = self.quotas.as_mut();
         let mut nodes = ScenarioCluster::start_with_contracts(
-            args,
+            &args,
             quotas,
             dir.clone(),
             config.nodes,
             cores,
-            &traffic.contracts,
+            &prepared.traffic.contracts,
         )
         .await?;
 
-        let run = self.measure_load(config, &traffic.workload, &mut nodes).await?;
+        let run = self.measure_load(config, prepared, &mut nodes).await?;
+        let datadirs = nodes.cluster.datadirs();
         nodes.stop_and_reexecute_chain(u64::from(config.nodes), self.quotas.as_mut())?;
+
+        let mut sealed_share = 1.0;
+        for datadir in &datadirs {
+            sealed_share = sealing::sealed_share(datadir)?.min(sealed_share);
+        }
+        // Setup transactions fill a part of the segment, whose whole cost is measured.
+        let tx_count = prepared.traffic.workload.setup.len() as u64 + run.transactions;
+        let sealed_percent = 100.0 * sealed_share * tx_count as f64 / run.transactions as f64;
         std::fs::remove_dir_all(&dir)?;
-        Ok(run)
+        Ok(ClusterScalingRunResult { sealed_percent, ..run })
     }
 
-    /// Measures the workload on a running cluster. The fields for pairing keep their defaults.
+    /// Measures the workload on a running cluster. The fields for pairing and the sealed share keep
+    /// their defaults.
     async fn measure_load(
         &self,
         config: &ClusterScalingRunConfig,
-        workload: &SignedWorkload,
+        prepared: &PreparedWorkload,
         nodes: &mut ScenarioCluster,
     ) -> anyhow::Result<ClusterScalingRunResult> {
+        let workload = &prepared.traffic.workload;
         let cluster = &mut nodes.cluster;
         let (leader, _) = cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
         let endpoints = cluster.endpoints();
@@ -243,14 +274,25 @@ impl<'a> ClusterScalingBenchmark<'a> {
             quotas.enter_load_generator_cgroup()?;
         }
         let measured = SignedWorkload { setup: Vec::new(), measured };
-        let send_result = send_workload(measured, gateways, &options, &nodes.cluster.pids()).await;
-        nodes.set_cpu_quota(None)?;
+        let pids = nodes.cluster.pids();
+        let finish_sealing = async {
+            nodes.set_cpu_quota(None)?;
+            if let Some(quotas) = &self.quotas {
+                quotas.leave_load_generator_cgroup()?;
+            }
+            if !prepared.fills_segment {
+                return Ok(Vec::new());
+            }
+            sealing::wait_for_sealing(&pids, &nodes.cluster.datadirs()).await
+        };
+        let send_result =
+            send_workload_then(measured, gateways, &options, &pids, finish_sealing).await;
 
         let throttled =
             nodes.cgroups.iter().map(Cgroup::throttled_periods).collect::<Result<Vec<_>, _>>()?;
         let loader_throttled =
             self.quotas.as_ref().map_or(Ok(0), ScenarioCpuQuotas::leave_load_generator_cgroup)?;
-        let sent = send_result?;
+        let (sent, deferred_ms) = send_result?;
 
         let cluster = &mut nodes.cluster;
         let (leader_after, _) = cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
@@ -263,13 +305,15 @@ impl<'a> ClusterScalingBenchmark<'a> {
 
         let counts = self.read_counters(config, &endpoints, leader).await?;
         let raw = workload.measured.iter().map(|tx| (tx.raw.len() as u64 - 2) / 2);
-        Ok(ClusterScalingRunResult {
+        let mut run = ClusterScalingRunResult {
             workload: config.kind.to_string(),
             nodes: config.nodes,
             quota: config.quota,
             is_sharing_off: config.is_sharing_off,
+            is_baseline_program: config.is_baseline_program,
             leader,
             rate: sent.included_per_s,
+            inclusion_rate: sent.included_per_s,
             cpu_us: sent.cpu.iter().map(|cpu| cpu.ms_per_tx * 1e3).collect(),
             loader_us: sent.own_cpu.as_ref().map_or(0.0, |cpu| cpu.ms_per_tx * 1e3),
             throttled,
@@ -282,7 +326,9 @@ impl<'a> ClusterScalingBenchmark<'a> {
             blocks: head - head_before,
             clean: sent.all_succeeded_once(),
             ..Default::default()
-        })
+        };
+        run.add_deferred_work(&deferred_ms);
+        Ok(run)
     }
 
     async fn read_counters(

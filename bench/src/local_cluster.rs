@@ -203,6 +203,11 @@ impl LocalCluster {
         self.members.iter().filter_map(|m| m.process.as_ref()).map(ChildProcess::pid).collect()
     }
 
+    /// Returns the data directories of all members, in the order of their ids.
+    pub(crate) fn datadirs(&self) -> Vec<PathBuf> {
+        self.members.iter().map(|member| member.datadir.clone()).collect()
+    }
+
     /// Returns the node ids of the running members.
     pub(crate) fn running_member_ids(&self) -> Vec<u64> {
         let ids = 1..=self.members.len() as u64;

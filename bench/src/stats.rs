@@ -13,7 +13,7 @@ pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
 }
 
 /// The range and the representative value of repeated measurements.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(crate) struct SampleSpread {
     pub(crate) min: f64,
     /// The representative value: the median, or the minimum with [`Self::from_values_using_min`].
@@ -37,6 +37,11 @@ impl SampleSpread {
     pub(crate) fn from_values_using_min(values: impl IntoIterator<Item = f64>) -> Self {
         let spread = Self::from_values(values);
         Self { value: spread.min, ..spread }
+    }
+
+    /// Formats the value as a factor, with its range.
+    pub(crate) fn format_as_ratio(self) -> String {
+        format!("{:.2}x ({:.2}-{:.2})", self.value, self.min, self.max)
     }
 }
 

@@ -101,6 +101,19 @@ pub(crate) async fn send_workload(
     options: &SendWorkloadOptions,
     pids: &[u32],
 ) -> anyhow::Result<SendWorkloadReport> {
+    let sent = send_workload_then(workload, endpoints, options, pids, async { Ok(()) }).await;
+    sent.map(|(report, ())| report)
+}
+
+/// Works as [`send_workload`], and runs `after_inclusion` between the last block and the requests
+/// for receipts, which cost the nodes CPU time.
+pub(crate) async fn send_workload_then<T: Send>(
+    workload: SignedWorkload,
+    endpoints: &[HttpEndpoint],
+    options: &SendWorkloadOptions,
+    pids: &[u32],
+    after_inclusion: impl Future<Output = anyhow::Result<T>> + Send,
+) -> anyhow::Result<(SendWorkloadReport, T)> {
     ensure!(
         options.connections > 0 && options.batch > 0,
         "--connections and --batch must be at least 1"
@@ -110,16 +123,16 @@ pub(crate) async fn send_workload(
     let client: String = node.current_client().call("web3_clientVersion", json!([])).await?;
     verify_first_nonces(&mut node, &workload).await?;
     let unthrottled = SendWorkloadOptions { tps: None, ..options.clone() };
-    let setup = run_phase(workload.setup, endpoints, &unthrottled, &[])
+    let (setup, ()) = run_phase(workload.setup, endpoints, &unthrottled, &[], async { Ok(()) })
         .await
         .context("cannot send the workload's setup transactions")?;
     ensure!(
         setup.all_succeeded_once(),
         "the workload's setup transactions did not succeed:\n{setup}"
     );
-    let mut report = run_phase(workload.measured, endpoints, options, pids).await?;
-    report.client = client;
-    Ok(report)
+    let (report, output) =
+        run_phase(workload.measured, endpoints, options, pids, after_inclusion).await?;
+    Ok((SendWorkloadReport { client, ..report }, output))
 }
 
 /// Checks the senders' first nonces against the chain. A workload that already ran there cannot be
@@ -152,14 +165,15 @@ struct SentWorkloadRawResults {
     receipts: CollectedReceipts,
 }
 
-async fn run_phase(
+async fn run_phase<T: Send>(
     txs: Vec<SignedTx>,
     endpoints: &[HttpEndpoint],
     options: &SendWorkloadOptions,
     pids: &[u32],
-) -> anyhow::Result<SendWorkloadReport> {
+    after_inclusion: impl Future<Output = anyhow::Result<T>> + Send,
+) -> anyhow::Result<(SendWorkloadReport, T)> {
     if txs.is_empty() {
-        return Ok(SendWorkloadReport::default());
+        return Ok((SendWorkloadReport::default(), after_inclusion.await?));
     }
     let mut node = FailoverClient::new(endpoints);
     let before = node.head_number().await?;
@@ -183,6 +197,8 @@ async fn run_phase(
     expected.send_replace(Some(accepted_tx_hashes(&load, &submissions.sent).len() as u64));
     let seen_blocks = watcher.join_next().await.expect("one task was spawned")?;
     let cpu_after = read_cpu_times_ms(&cpu_pids)?;
+    let output = after_inclusion.await?;
+
     let receipts =
         wait_for_receipts(&mut node, &load, &submissions.sent, before, options.sample).await?;
     let mut report =
@@ -200,7 +216,7 @@ async fn run_phase(
         })
         .collect();
     report.own_cpu = report.cpu.pop();
-    Ok(report)
+    Ok((report, output))
 }
 
 fn read_cpu_times_ms(pids: &[u32]) -> anyhow::Result<Vec<u64>> {

@@ -1,7 +1,10 @@
 //! The report of the scaling benchmark.
 
-use super::paired_ratio::{
-    PairedRatio, SPEED_DRIFT_PERCENT_MAX, ThroughputSample, speed_drift_percent,
+use super::{
+    cpu_model::{ClusterCpuModel, ClusterCpuTimes, MODEL_TABLE},
+    paired_ratio::{PairedRatio, SPEED_DRIFT_PERCENT_MAX, ThroughputSample, speed_drift_percent},
+    program_comparison::ProgramComparison,
+    run_result::ClusterScalingRunResult,
 };
 use crate::{
     cluster_harness::ScenarioReport,
@@ -14,123 +17,20 @@ use std::{collections::BTreeMap, fmt};
 /// The columns of the text report.
 const SCALE_TABLE: TableLayout<'static> = TableLayout::FixedWidth(&[
     TableColumn::Left("workload", 16),
-    TableColumn::Right("nodes", 6),
+    TableColumn::Right("nodes", 8),
     TableColumn::Right("quota", 8),
     TableColumn::Right("tx/s (min-max)", 24),
     TableColumn::Right("ratio (min-max)", 20),
     TableColumn::Right("equal CPU", 20),
     TableColumn::Right("CPU us/tx, all nodes", 22),
-    TableColumn::Right("leader", 9),
+    TableColumn::Right("leader", 22),
+    TableColumn::Right("a follower", 22),
+    TableColumn::Right("sealed", 8),
     TableColumn::Right("log/raw", 9),
     TableColumn::Right("wire B", 9),
     TableColumn::Right("followers", 11),
     TableColumn::Trailing("throttled"),
 ]);
-
-/// The measurements of one run of a workload on one cluster.
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct ClusterScalingRunResult {
-    pub(crate) workload: String,
-    pub(crate) nodes: u16,
-    /// CPU quota of each node, in percent of a core; 0 means no quota.
-    pub(crate) quota: u64,
-    /// Whether the cluster ran with `--distribution off`, so that the leader executed all
-    /// transactions itself.
-    pub(crate) is_sharing_off: bool,
-    pub(crate) leader: u64,
-    /// Included transactions per second.
-    pub(crate) rate: f64,
-    /// CPU time per transaction of each node in microseconds, in the order of node ids.
-    pub(crate) cpu_us: Vec<f64>,
-    pub(crate) loader_us: f64,
-    /// For each node, the number of quota periods in which it was throttled.
-    pub(crate) throttled: Vec<u64>,
-    pub(crate) loader_throttled: u64,
-    /// Bytes written to the leader's Raft log.
-    pub(crate) log_bytes: u64,
-    /// Bytes that all nodes sent to each other.
-    pub(crate) wire_bytes: u64,
-    /// Number of transactions that a follower executed and whose execution outcome the leader
-    /// reused.
-    pub(crate) shared: u64,
-    /// Total size of the raw transactions, in bytes.
-    pub(crate) raw_bytes: u64,
-    pub(crate) transactions: u64,
-    pub(crate) blocks: u64,
-    /// Whether every transaction was included once and succeeded.
-    pub(crate) clean: bool,
-    /// The number of the run's group. A run is compared only with those of its group.
-    pub(crate) group: u32,
-    /// Whether the other runs of the group are compared with this one.
-    pub(crate) is_baseline: bool,
-    /// The machine's speed: the mean of a measurement before the run and one after it.
-    pub(crate) hashes_per_ms: f64,
-}
-
-impl ClusterScalingRunResult {
-    fn has_config_of(&self, other: &Self) -> bool {
-        self.workload == other.workload
-            && self.nodes == other.nodes
-            && self.quota == other.quota
-            && self.is_sharing_off == other.is_sharing_off
-    }
-
-    /// Returns whether this is a run of one node with the total quota of `cluster`.
-    fn has_total_quota_of(&self, cluster: &Self) -> bool {
-        let total_quota = cluster.quota * u64::from(cluster.nodes);
-        self.nodes == 1 && self.quota == total_quota && total_quota > cluster.quota
-    }
-
-    fn total_cpu_us(&self) -> f64 {
-        self.cpu_us.iter().sum()
-    }
-
-    fn leader_cpu_percent(&self) -> f64 {
-        100.0 * self.cpu_us.get(self.leader as usize - 1).unwrap_or(&0.0)
-            / self.total_cpu_us().max(1e-9)
-    }
-
-    fn log_bytes_per_raw_byte(&self) -> f64 {
-        self.log_bytes as f64 / self.raw_bytes.max(1) as f64
-    }
-
-    fn wire_bytes_per_tx(&self) -> f64 {
-        self.wire_bytes as f64 / self.transactions.max(1) as f64
-    }
-
-    fn follower_executed_percent(&self) -> f64 {
-        100.0 * self.shared as f64 / self.transactions.max(1) as f64
-    }
-
-    fn are_all_nodes_throttled(&self) -> bool {
-        self.throttled.iter().all(|periods| *periods > 0)
-    }
-}
-
-impl fmt::Display for ClusterScalingRunResult {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let cpu: Vec<_> = self.cpu_us.iter().map(|us| format!("{us:.0}")).collect();
-        write!(
-            f,
-            "{} on {}{} at {} %: {:.0}/s, CPU us/tx {} (leader {}: {:.0} %, loader {:.0}), throttled {:?} \
-             (loader {}), {} blocks, {:.0} % executed by followers",
-            self.workload,
-            self.nodes,
-            if self.is_sharing_off { " without sharing" } else { "" },
-            self.quota,
-            self.rate,
-            cpu.join(" "),
-            self.leader,
-            self.leader_cpu_percent(),
-            self.loader_us,
-            self.throttled,
-            self.loader_throttled,
-            self.blocks,
-            self.follower_executed_percent(),
-        )
-    }
-}
 
 /// The range of CPU speeds, in hashes per millisecond, that a fixed loop measured around the runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
@@ -177,6 +77,7 @@ struct ClusterScalingReportRow {
     nodes: u16,
     quota: u64,
     is_sharing_off: bool,
+    is_baseline_program: bool,
     rate: MedianAndRange,
     /// Throughput relative to the baseline: the median of `paired_ratio`.
     ratio: f64,
@@ -188,7 +89,13 @@ struct ClusterScalingReportRow {
     paired_ratio_at_equal_cpu: Option<PairedRatio>,
     /// CPU time per transaction of all nodes together, in microseconds.
     cpu_us: MedianAndRange,
+    leader_cpu_us: MedianAndRange,
+    /// The mean over the followers; absent for a single node.
+    follower_cpu_us: Option<MedianAndRange>,
     leader_percent: MedianAndRange,
+    sealed_percent: MedianAndRange,
+    /// The model that follows from this cluster; absent if one node was not measured.
+    model: Option<ClusterCpuModel>,
     log_ratio: MedianAndRange,
     wire_bytes_per_tx: MedianAndRange,
     /// Percentage of transactions that a follower executed and whose execution outcome the leader
@@ -218,12 +125,18 @@ impl ClusterScalingReportRow {
             nodes: example.nodes,
             quota: example.quota,
             is_sharing_off: example.is_sharing_off,
+            is_baseline_program: example.is_baseline_program,
             rate: spread(|run| run.rate),
             ratio: paired_ratio.median,
             paired_ratio,
             ratio_at_equal_cpu: paired_ratio_at_equal_cpu.map(|ratio| ratio.median),
             paired_ratio_at_equal_cpu,
             cpu_us: spread(ClusterScalingRunResult::total_cpu_us),
+            leader_cpu_us: spread(ClusterScalingRunResult::leader_cpu_us),
+            follower_cpu_us: (example.nodes > 1)
+                .then(|| spread(ClusterScalingRunResult::follower_cpu_us)),
+            sealed_percent: spread(|run| run.sealed_percent),
+            model: None,
             leader_percent: spread(ClusterScalingRunResult::leader_cpu_percent),
             log_ratio: spread(ClusterScalingRunResult::log_bytes_per_raw_byte),
             wire_bytes_per_tx: spread(ClusterScalingRunResult::wire_bytes_per_tx),
@@ -233,6 +146,37 @@ impl ClusterScalingReportRow {
         }
     }
 
+    /// Derives the model from this row and the comparable ones of `rows`.
+    fn fit_model(&self, rows: &[Self]) -> Option<ClusterCpuModel> {
+        if self.nodes == 1 || self.is_sharing_off {
+            return None;
+        }
+
+        let comparable = rows.iter().filter(|row| {
+            row.workload == self.workload
+                && row.quota == self.quota
+                && row.is_baseline_program == self.is_baseline_program
+        });
+        let one_node = comparable.clone().find(|row| row.nodes == 1)?;
+        let off = comparable.clone().find(|row| row.nodes == self.nodes && row.is_sharing_off);
+        let off = off.map(Self::cpu_times);
+        Some(ClusterCpuModel::fit(one_node.cpu_us.median, self.nodes, self.cpu_times(), off))
+    }
+
+    fn cpu_times(&self) -> ClusterCpuTimes {
+        ClusterCpuTimes {
+            total_us: self.cpu_us.median,
+            leader_us: self.leader_cpu_us.median,
+            follower_share: self.shared_percent.median / 100.0,
+        }
+    }
+
+    fn format_nodes(&self) -> String {
+        let mode = if self.is_sharing_off { " off" } else { "" };
+        let program = if self.is_baseline_program { " base" } else { "" };
+        format!("{}{mode}{program}", self.nodes)
+    }
+
     fn has_skewed_ratio(&self) -> bool {
         self.paired_ratio.is_skewed_by_drift
             || self.paired_ratio_at_equal_cpu.is_some_and(|ratio| ratio.is_skewed_by_drift)
@@ -240,7 +184,7 @@ impl ClusterScalingReportRow {
 
     fn format_line(&self) -> String {
         let spread = |s: &MedianAndRange| format!("{:.0} ({:.0}-{:.0})", s.median, s.min, s.max);
-        let nodes = format!("{}{}", self.nodes, if self.is_sharing_off { " off" } else { "" });
+        let precise = |s: &MedianAndRange| format!("{:.1} ({:.1}-{:.1})", s.median, s.min, s.max);
         let throttling = if self.quota == 0 {
             "no quota"
         } else if !self.throttled {
@@ -253,7 +197,7 @@ impl ClusterScalingReportRow {
 
         SCALE_TABLE.format_row(&[
             &self.workload,
-            &nodes,
+            &self.format_nodes(),
             &format!("{}%", self.quota),
             &spread(&self.rate),
             &self.paired_ratio.to_string(),
@@ -261,7 +205,9 @@ impl ClusterScalingReportRow {
                 .paired_ratio_at_equal_cpu
                 .map_or_else(|| "-".to_owned(), |ratio| ratio.to_string()),
             &spread(&self.cpu_us),
-            &format!("{:.0}%", self.leader_percent.median),
+            &precise(&self.leader_cpu_us),
+            &self.follower_cpu_us.as_ref().map_or_else(|| "-".to_owned(), precise),
+            &format!("{:.0}%", self.sealed_percent.median),
             &format!("{:.2}", self.log_ratio.median),
             &format!("{:.0}", self.wire_bytes_per_tx.median),
             &format!("{:.0}%", self.shared_percent.median),
@@ -323,6 +269,8 @@ impl MeanSpeedup {
 pub(crate) struct ClusterScalingReport {
     rows: Vec<ClusterScalingReportRow>,
     means: Vec<MeanSpeedup>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    against_baseline: Option<ProgramComparison>,
     calibration: CpuSpeedCalibration,
     runs: Vec<ClusterScalingRunResult>,
 }
@@ -346,12 +294,59 @@ impl ClusterScalingReport {
             let workload_position = runs.iter().position(|run| run.workload == example.workload);
             (workload_position, example.quota, example.is_sharing_off, !example.is_baseline)
         });
-        let rows: Vec<_> = examples
+        let mut rows: Vec<_> = examples
             .into_iter()
             .map(|example| ClusterScalingReportRow::from_runs(example, &runs))
             .collect();
+        for index in 0..rows.len() {
+            rows[index].model = rows[index].fit_model(&rows);
+        }
 
-        Self { means: MeanSpeedup::per_cluster_size(&rows), rows, calibration, runs }
+        Self {
+            means: MeanSpeedup::per_cluster_size(&rows),
+            against_baseline: ProgramComparison::from_runs(&runs),
+            rows,
+            calibration,
+            runs,
+        }
+    }
+
+    /// Writes whether the figures include sealing.
+    fn write_sealing(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let percents = self.runs.iter().map(|run| run.sealed_percent);
+        let unsealed_count = percents.clone().filter(|percent| *percent == 0.0).count();
+        if unsealed_count > 0 {
+            return writeln!(
+                f,
+                "SEALING IS NOT INCLUDED in {unsealed_count} of {} runs, in which a node wrote no segment: \
+                 runs are long enough without --count",
+                self.runs.len()
+            );
+        }
+
+        let lowest = MedianAndRange::from_values(percents).min;
+        writeln!(
+            f,
+            "sealing is included: in every run, every node sealed at least {lowest:.0} % of the measured transactions"
+        )
+    }
+
+    fn write_models(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.rows.iter().all(|row| row.model.is_none()) {
+            return Ok(());
+        }
+
+        writeln!(f, "\n{}", MODEL_TABLE.format_header())?;
+        for row in &self.rows {
+            if let Some(model) = &row.model {
+                writeln!(f, "{}", model.format_line(&row.workload, &row.format_nodes()))?;
+            }
+        }
+        writeln!(
+            f,
+            "D: divisible work; L: the leader's own work; F: work that every follower repeats\n\
+             the busiest of N members needs max((D + L + (N - 1) F) / N, L); ceiling: any number of members against one node"
+        )
     }
 
     /// Writes how much the machine's speed varied, and which figures that makes unreliable.
@@ -386,11 +381,16 @@ impl fmt::Display for ClusterScalingReport {
         for row in &self.rows {
             writeln!(f, "{}", row.format_line())?;
         }
+        let reference = if self.against_baseline.is_some() {
+            "the same size with the baseline program (base)"
+        } else {
+            "the first row of the workload"
+        };
         writeln!(
             f,
-            "ratio: against the first row of the workload; equal CPU: against one node with the quotas of all members\n\
+            "ratio: against {reference}; equal CPU: against one node with the quotas of all members\n\
              both are medians of the ratios between neighbouring runs\n\
-             followers: transactions that a follower executed and the leader kept"
+             leader, a follower: CPU us/tx; followers: transactions that a follower executed and the leader kept"
         )?;
 
         for MeanSpeedup { nodes, ratio, ratio_without_sharing } in &self.means {
@@ -400,7 +400,13 @@ impl fmt::Display for ClusterScalingReport {
             )?;
         }
 
-        writeln!(f, "every block replayed serially: roots, receipts and gas are equal")?;
+        self.write_models(f)?;
+        if let Some(comparison) = &self.against_baseline {
+            writeln!(f, "\n{comparison}")?;
+        }
+
+        writeln!(f, "\nevery block replayed serially: roots, receipts and gas are equal")?;
+        self.write_sealing(f)?;
         self.write_drift(f)
     }
 }
@@ -431,6 +437,7 @@ mod tests {
             group: 1,
             is_baseline: nodes == 1,
             hashes_per_ms: 1_000.0,
+            ..Default::default()
         }
     }
 
@@ -509,6 +516,43 @@ mod tests {
         let scale = ClusterScalingReport::from_runs(runs, CpuSpeedCalibration::default());
         let ratios: Vec<_> = scale.rows.iter().map(|row| row.ratio).collect();
         assert_eq!(ratios, [1.0, 2.0, 1.5, 4.0]);
+    }
+
+    #[test]
+    fn model_comes_from_one_node_with_the_same_quota_and_both_modes_of_the_cluster() {
+        let off = ClusterScalingRunResult {
+            is_sharing_off: true,
+            shared: 0,
+            ..run(3, 100.0, &[300.0, 50.0, 50.0])
+        };
+        let shared =
+            ClusterScalingRunResult { transactions: 2, ..run(3, 150.0, &[200.0, 110.0, 90.0]) };
+        let whole =
+            ClusterScalingRunResult { quota: 60, is_baseline: false, ..run(1, 400.0, &[250.0]) };
+        let runs = vec![whole, off, shared, run(1, 100.0, &[300.0])];
+        let report = ClusterScalingReport::from_runs(runs, CpuSpeedCalibration::default());
+
+        let has_model: Vec<_> = report.rows.iter().map(|row| row.model.is_some()).collect();
+        assert_eq!(has_model, [false, true, false, false]);
+        let row = serde_json::to_value(&report.rows[1]).unwrap();
+        assert_eq!(row["leaderCpuUs"]["median"], 200.0);
+        assert_eq!(row["followerCpuUs"]["median"], 100.0);
+        assert_eq!(row["model"]["ceiling"], 3.0);
+    }
+
+    #[test]
+    fn report_says_whether_every_run_includes_sealing() {
+        for (percents, expected) in [
+            ([100.0, 93.0], "every node sealed at least 93 %"),
+            ([100.0, 0.0], "SEALING IS NOT INCLUDED in 1 of 2 runs"),
+        ] {
+            let runs = percents.map(|sealed_percent| ClusterScalingRunResult {
+                sealed_percent,
+                ..run(1, 100.0, &[70.0])
+            });
+            let report = ClusterScalingReport::from_runs(runs.into(), Default::default());
+            assert!(report.to_string().contains(expected), "{report}");
+        }
     }
 
     #[test]

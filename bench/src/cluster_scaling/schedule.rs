@@ -15,6 +15,8 @@ pub(super) struct ClusterScalingRunConfig {
     /// Whether the cluster runs with `--distribution off`, so that the leader executes all
     /// transactions itself.
     pub(super) is_sharing_off: bool,
+    /// Whether the nodes run the program of `--baseline`.
+    pub(super) is_baseline_program: bool,
 }
 
 /// A run and its place in the schedule.
@@ -40,6 +42,8 @@ pub(super) struct ClusterScalingPlan {
     pub(super) includes_sharing_off: bool,
     /// Whether one node also runs with the total quota of each cluster.
     pub(super) includes_equal_cpu: bool,
+    /// Whether each size is compared only with the same size of another program.
+    pub(super) compares_programs: bool,
 }
 
 impl ClusterScalingPlan {
@@ -60,7 +64,11 @@ impl ClusterScalingPlan {
                         config,
                         repetition,
                         group,
-                        is_baseline: config == baseline,
+                        is_baseline: if self.compares_programs {
+                            config.is_baseline_program
+                        } else {
+                            config == baseline
+                        },
                     }));
                 }
             }
@@ -70,6 +78,16 @@ impl ClusterScalingPlan {
 
     /// Returns the groups of one workload: one for each size that has something to compare.
     fn groups(&self, baseline: ClusterScalingRunConfig) -> Vec<Vec<ClusterScalingRunConfig>> {
+        if self.compares_programs {
+            let clusters =
+                self.sizes.iter().map(|&nodes| self.cluster_config(baseline.kind, nodes));
+            return clusters
+                .map(|tested| {
+                    vec![ClusterScalingRunConfig { is_baseline_program: true, ..tested }, tested]
+                })
+                .collect();
+        }
+
         let mut groups: Vec<_> =
             self.sizes.iter().map(|&nodes| self.group_of_size(baseline, nodes)).collect();
         groups.retain(|group| group.len() > 1);
@@ -105,13 +123,19 @@ impl ClusterScalingPlan {
     }
 
     fn cluster_config(&self, kind: ClusterScalingWorkload, nodes: u16) -> ClusterScalingRunConfig {
-        ClusterScalingRunConfig { kind, nodes, quota: self.quota, is_sharing_off: false }
+        ClusterScalingRunConfig {
+            kind,
+            nodes,
+            quota: self.quota,
+            is_sharing_off: false,
+            is_baseline_program: false,
+        }
     }
 }
 
 impl fmt::Display for ClusterScalingRunConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { kind, nodes, quota, is_sharing_off } = *self;
+        let Self { kind, nodes, quota, is_sharing_off, is_baseline_program } = *self;
         let noun = if nodes == 1 { "node" } else { "members" };
         write!(f, "{kind} on {nodes} {noun}")?;
         if quota > 0 {
@@ -119,6 +143,9 @@ impl fmt::Display for ClusterScalingRunConfig {
         }
         if is_sharing_off {
             f.write_str(" without sharing")?;
+        }
+        if is_baseline_program {
+            f.write_str(" with the baseline program")?;
         }
         Ok(())
     }
@@ -140,6 +167,7 @@ mod tests {
             quota,
             includes_sharing_off: true,
             includes_equal_cpu: true,
+            compares_programs: false,
         }
     }
 
@@ -178,6 +206,14 @@ mod tests {
             format_schedule(&plan.schedule(3)),
             "3x20-off [1x20] 3x20 | 3x20 [1x20] 3x20-off | 3x20-off [1x20] 3x20"
         );
+    }
+
+    #[test]
+    fn comparison_of_programs_has_only_alternating_pairs() {
+        let plan = ClusterScalingPlan { compares_programs: true, ..plan(REAL, &[3, 5], 20) };
+        let runs = plan.schedule(2);
+        assert_eq!(format_schedule(&runs), "[3x20] 3x20 | [5x20] 5x20 | 3x20 [3x20] | 5x20 [5x20]");
+        assert!(runs.iter().all(|run| run.is_baseline == run.config.is_baseline_program));
     }
 
     #[test]

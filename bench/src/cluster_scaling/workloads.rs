@@ -1,6 +1,7 @@
 //! The values of `--workloads`.
 
 use crate::{
+    cluster_harness::sealing::{SIZE_SAMPLE_TX_COUNT, StoredTxSize},
     stdout::BenchOutputFormat,
     workload_generator::{
         FUNDED_ACCOUNT_COUNT, GenerateWorkloadArgs, WorkloadKind, generate_workload,
@@ -13,7 +14,7 @@ use std::{collections::BTreeMap, fmt, sync::LazyLock};
 
 /// A transaction workload of the cluster scaling benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ClusterScalingWorkload {
+pub(crate) enum ClusterScalingWorkload {
     /// A synthetic workload, as `blockraft-bench gen` generates it.
     Synthetic(WorkloadKind),
     /// Calls of real contracts, whose code comes from npm packages.
@@ -27,22 +28,53 @@ pub(super) enum WorkloadChoice {
     AllReal,
 }
 
+/// The signed transactions of a run.
+#[derive(Debug)]
+pub(crate) struct PreparedWorkload {
+    pub(crate) traffic: GeneratedTraffic,
+    /// Whether the transactions are enough to make a node seal its blocks.
+    pub(crate) fills_segment: bool,
+}
+
 impl ClusterScalingWorkload {
-    /// Signs `count` transactions, or 30% as many if they are expensive to execute.
-    pub(super) fn generate(
+    /// Returns `count`, or 30% of it if the transactions are expensive to execute.
+    pub(super) fn scaled_count(self, count: u64) -> u64 {
+        let is_heavy = match self {
+            Self::Synthetic(kind) => kind.is_heavy(),
+            Self::Real(traffic) => traffic != TxTrafficKind::Token,
+        };
+        if is_heavy { count * 3 / 10 } else { count }
+    }
+
+    /// Signs `count` transactions. Without a count, it signs enough to fill a segment.
+    pub(crate) fn prepare(
+        self,
+        count: Option<u64>,
+        accounts: usize,
+        format: BenchOutputFormat,
+    ) -> anyhow::Result<PreparedWorkload> {
+        ensure!(count != Some(0), "--count is too small to send a transaction of {self}");
+        let traffic = self.generate(count.unwrap_or(SIZE_SAMPLE_TX_COUNT), accounts, format)?;
+        let size = StoredTxSize::estimate(&traffic)?;
+        if let Some(count) = count {
+            return Ok(PreparedWorkload { traffic, fills_segment: size.fills_segment(count) });
+        }
+
+        let count = size.run_tx_count();
+        format.print_progress(format_args!("signing {count} transactions of {self}"));
+        let traffic = self.generate(count, accounts, format)?;
+        Ok(PreparedWorkload { traffic, fills_segment: true })
+    }
+
+    fn generate(
         self,
         count: u64,
         accounts: usize,
         format: BenchOutputFormat,
     ) -> anyhow::Result<GeneratedTraffic> {
-        let is_heavy = match self {
-            Self::Synthetic(kind) => kind.is_heavy(),
-            Self::Real(traffic) => traffic != TxTrafficKind::Token,
-        };
-        let count = if is_heavy { count * 3 / 10 } else { count };
         match self {
             Self::Synthetic(kind) => {
-                let accounts = accounts.min(count.max(1) as usize);
+                let accounts = accounts.min(count as usize);
                 let workload = generate_workload(&GenerateWorkloadArgs {
                     count,
                     accounts,
