@@ -1,19 +1,22 @@
-//! `blockraft-bench speed`: the serial time of a transaction, and costs relative to an earlier
+//! `blockraft-bench speed`: the serial times of a transaction, and costs relative to an earlier
 //! release and to anvil.
 
 mod cold_cache;
 mod compared_programs;
 mod report;
 mod request_latency;
+mod serial_lanes;
+mod thread_usage;
 mod workload_measurements;
 
 use crate::{
     child_process::{blockraft_binary, create_scratch_dir},
     cluster_harness::ScenarioRunner,
+    cluster_scaling::workloads::{ClusterScalingWorkload, PreparedWorkload},
     genesis::genesis_without_blobs,
     stdout::BenchOutputFormat,
     workload_file::SignedWorkload,
-    workload_generator::WorkloadKind,
+    workload_generator::{WorkloadKind, realistic_traffic::TxTrafficKind},
 };
 use anyhow::Context;
 use clap::{Args, ValueEnum, value_parser};
@@ -46,9 +49,10 @@ pub(crate) struct SpeedBenchArgs {
     /// Number of repetitions of each benchmark. Each runs both programs, in alternating order.
     #[arg(long, default_value_t = 3, default_value_if("short", "true", "1"), value_parser = value_parser!(u32).range(1..))]
     repeats: u32,
-    /// Number of transactions in the benchmarks that send batches.
-    #[arg(long, default_value_t = 100_000, default_value_if("short", "true", "2000"), value_parser = value_parser!(u64).range(1_000..))]
-    count: u64,
+    /// Number of transactions in the benchmarks that send batches. The default is 100,000, and for
+    /// `lanes-*` and `builder-mix` enough to fill one segment file, so that blocks are sealed.
+    #[arg(long, default_value_if("short", "true", "2000"), value_parser = value_parser!(u64).range(1_000..))]
+    count: Option<u64>,
     /// Number of senders in the benchmarks that send batches.
     #[arg(long, default_value_t = 10_000, default_value_if("short", "true", "200"), value_parser = value_parser!(u16).range(1..=10_000))]
     accounts: u16,
@@ -70,15 +74,30 @@ pub(crate) struct SpeedBenchArgs {
     report: Option<PathBuf>,
 }
 
+impl SpeedBenchArgs {
+    /// Returns the number of transactions in the benchmarks that do not need to fill a segment.
+    fn batched_tx_count(&self) -> u64 {
+        self.count.unwrap_or(100_000)
+    }
+}
+
 /// A measurement of the `speed` command, which is one row of its report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum SpeedBenchCase {
-    /// Non-parallel processing time per transfer on `blockraft dev`, by stage, and the resulting
-    /// throughput limit.
+    /// Time for which a transfer holds the pool's lock on `blockraft dev`, by stage, and the
+    /// resulting throughput limit.
     SerialTransfer,
-    /// Non-parallel processing time per token transfer on `blockraft dev`, by stage, and the
+    /// Time for which a token transfer holds the pool's lock on `blockraft dev`, by stage, and the
     /// resulting throughput limit.
     SerialToken,
+    /// Time per transfer in each serial lane: the builder, the persister, the sealer, a follower's
+    /// apply and the pool's lock. The longest limits the throughput.
+    LanesTransfer,
+    /// Time per transaction of the mix of real contracts in each serial lane.
+    LanesMix,
+    /// The builder's serial time per transaction of the mix, by stage, on one node with two
+    /// threads.
+    BuilderMix,
     /// CPU time per transfer sent in batches to `dev`, compared with the baseline.
     Batches,
     /// CPU time per transfer sent singly to three members that mine no blocks, compared with the
@@ -115,7 +134,11 @@ impl SpeedBenchCase {
 
     const fn unit(self) -> &'static str {
         match self {
-            Self::SerialTransfer | Self::SerialToken => "serial µs",
+            Self::SerialTransfer
+            | Self::SerialToken
+            | Self::LanesTransfer
+            | Self::LanesMix
+            | Self::BuilderMix => "serial µs",
             Self::Batches
             | Self::LoneCluster
             | Self::LoneDev
@@ -125,6 +148,17 @@ impl SpeedBenchCase {
             Self::OneConnection => "transfers/s",
             Self::Backup | Self::Scrub => "keys/s",
             Self::ColdSlots => "slots/s",
+        }
+    }
+
+    /// Returns the workload of a measurement of serial lanes. Those also run without a baseline.
+    const fn lane_workload(self) -> Option<ClusterScalingWorkload> {
+        match self {
+            Self::LanesTransfer => Some(ClusterScalingWorkload::Synthetic(WorkloadKind::Transfer)),
+            Self::LanesMix | Self::BuilderMix => {
+                Some(ClusterScalingWorkload::Real(TxTrafficKind::Mix))
+            }
+            _ => None,
         }
     }
 
@@ -147,6 +181,8 @@ struct SpeedBenchmark<'a> {
     programs: Vec<BenchmarkedProgram>,
     /// Signed workloads, by kind, number of transactions and number of senders.
     workloads: Vec<((WorkloadKind, u64, usize), SignedWorkload)>,
+    /// The workload of the current measurement of serial lanes.
+    lane_workload: Option<(ClusterScalingWorkload, PreparedWorkload)>,
     /// The prefilled chain, which the first cold-cache measurement creates.
     filled_chain: Option<cold_cache::ColdCacheChain>,
 }
@@ -173,6 +209,7 @@ pub(crate) async fn run(args: &SpeedBenchArgs, format: BenchOutputFormat) -> any
         scenario: &scenario,
         programs,
         workloads: Vec::new(),
+        lane_workload: None,
         filled_chain: None,
     };
     scenario.run(bench.measure_all()).await
@@ -211,8 +248,14 @@ impl SpeedBenchmark<'_> {
         for role in [BenchmarkedProgramRole::Tested].into_iter().chain(row.reference_role()) {
             match self.program(role) {
                 Some(program) => sides.push((program.clone(), Vec::new())),
+                None if row.lane_workload().is_some() => {}
                 None => return Ok(SpeedBenchOutcome::Skipped(format!("needs --{role} PROGRAM"))),
             }
+        }
+        if let Some(kind) = row.lane_workload()
+            && let Some(need) = self.prepare_lane_workload(kind)?
+        {
+            return Ok(SpeedBenchOutcome::Skipped(need));
         }
         if matches!(row, SpeedBenchCase::Backup | SpeedBenchCase::Scrub | SpeedBenchCase::ColdSlots)
         {
@@ -260,6 +303,10 @@ impl SpeedBenchmark<'_> {
             SpeedBenchCase::SerialToken => {
                 self.serial_time_per_tx(program, dir, WorkloadKind::Erc20).await?
             }
+            SpeedBenchCase::LanesTransfer | SpeedBenchCase::LanesMix => {
+                self.lane_times(program, dir).await?
+            }
+            SpeedBenchCase::BuilderMix => self.builder_time(program, dir).await?,
             SpeedBenchCase::Batches => self.batched_transfer_cpu_us(program, dir).await?.into(),
             SpeedBenchCase::LoneCluster => {
                 self.cluster_admission_cpu_us(program, dir).await?.into()

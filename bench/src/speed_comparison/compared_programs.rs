@@ -92,7 +92,11 @@ impl SpeedBenchmark<'_> {
         self.launch_node(command, &dir.join("anvil.log")).await
     }
 
-    async fn launch_node(&self, mut command: Command, log: &Path) -> anyhow::Result<LaunchedNode> {
+    pub(super) async fn launch_node(
+        &self,
+        mut command: Command,
+        log: &Path,
+    ) -> anyhow::Result<LaunchedNode> {
         let port = self.args.port;
         // With any `RUST_LOG`, anvil logs every call.
         command.env_remove("RUST_LOG").args(["--silent", "--port", &port.to_string()]);

@@ -1,6 +1,6 @@
 //! The table of `blockraft-bench speed`.
 
-use super::SpeedBenchCase;
+use super::{SpeedBenchCase, serial_lanes::SerialLane};
 use crate::{
     cluster_harness::ScenarioReport,
     stats::{SampleSpread, median},
@@ -24,11 +24,64 @@ pub(super) struct SpeedBenchSample {
     pub(super) value: f64,
     /// The non-parallelizable time per transaction, by stage; empty for other kinds of measurement.
     pub(super) stages: BTreeMap<String, f64>,
+    /// The time per transaction of each lane that was measured; empty for other kinds of
+    /// measurement.
+    pub(super) lanes: BTreeMap<SerialLane, f64>,
 }
 
 impl From<f64> for SpeedBenchSample {
     fn from(value: f64) -> Self {
-        Self { value, stages: BTreeMap::new() }
+        Self { value, stages: BTreeMap::new(), lanes: BTreeMap::new() }
+    }
+}
+
+/// The time per transaction of one serial lane, in microseconds. A figure is absent unless every
+/// repetition has measured it.
+#[derive(Debug, Serialize)]
+struct LaneSummary {
+    lane: SerialLane,
+    tested: Option<SampleSpread>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reference: Option<SampleSpread>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ratio: Option<SampleSpread>,
+}
+
+impl LaneSummary {
+    fn from_samples(
+        lane: SerialLane,
+        tested: &[SpeedBenchSample],
+        reference: Option<&[SpeedBenchSample]>,
+    ) -> Self {
+        let times = |samples: &[SpeedBenchSample]| -> Option<Vec<f64>> {
+            samples.iter().map(|sample| sample.lanes.get(&lane).copied()).collect()
+        };
+        let tested = times(tested);
+        let reference = reference.and_then(times);
+        let ratio = tested.as_ref().zip(reference.as_ref()).map(|(tested, reference)| {
+            SampleSpread::from_values(tested.iter().zip(reference).map(|(a, b)| a / b))
+        });
+        Self {
+            lane,
+            tested: tested.map(SampleSpread::from_values),
+            reference: reference.map(SampleSpread::from_values),
+            ratio,
+        }
+    }
+
+    fn format_line(&self) -> String {
+        let name = format!("  {}", self.lane);
+        let Some(tested) = &self.tested else {
+            return SPEED_TABLE
+                .format_row(&[&name, "NOT MEASURED: no thread has sealed a segment"]);
+        };
+
+        let tested = format_median_and_range(tested);
+        let Some((reference, ratio)) = self.reference.zip(self.ratio) else {
+            return SPEED_TABLE.format_row(&[&name, "", &tested]);
+        };
+        let reference = format_median_and_range(&reference);
+        SPEED_TABLE.format_row(&[&name, "", &tested, &reference, &ratio.format_as_ratio()])
     }
 }
 
@@ -45,8 +98,13 @@ pub(super) struct SpeedBenchSummary {
     /// The median non-parallelizable time per transaction of each stage, in microseconds.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     stages: BTreeMap<String, f64>,
-    /// The throughput ceiling: the transactions per second at which the serial stages take all of
-    /// the time.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    lanes: Vec<LaneSummary>,
+    /// The lane with the longest median time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    limiting_lane: Option<SerialLane>,
+    /// The throughput ceiling: the transactions per second at which the serial stages, or the
+    /// longest lane, take all of the time.
     #[serde(skip_serializing_if = "Option::is_none")]
     ceiling_per_s: Option<f64>,
 }
@@ -70,12 +128,28 @@ impl SpeedBenchSummary {
         };
         let stages: BTreeMap<_, _> =
             tested.iter().flat_map(|sample| sample.stages.keys()).map(stage).collect();
+
+        let mut lanes = Vec::new();
+        if tested.iter().any(|sample| !sample.lanes.is_empty()) {
+            lanes.extend(
+                SerialLane::ALL.map(|lane| LaneSummary::from_samples(lane, tested, reference)),
+            );
+        }
+        let limiting_lane = lanes
+            .iter()
+            .filter_map(|summary| Some((summary.lane, summary.tested?.value)))
+            .max_by(|(_, one), (_, other)| one.total_cmp(other))
+            .map(|(lane, _)| lane);
+
+        let is_serial = !stages.is_empty() || !lanes.is_empty();
         Self {
             tested: values(tested),
             reference: reference.map(values),
             ratio: reference.map(ratios),
-            ceiling_per_s: (!stages.is_empty()).then(|| 1e6 / values(tested).value),
+            ceiling_per_s: is_serial.then(|| 1e6 / values(tested).value),
             stages,
+            lanes,
+            limiting_lane,
         }
     }
 }
@@ -152,7 +226,7 @@ impl fmt::Display for SpeedReportRow {
             && let Some(ratio) = &summary.ratio
             && let Some(against) = against
         {
-            let ratio = format!("{:.2}x ({:.2}-{:.2})", ratio.value, ratio.min, ratio.max);
+            let ratio = ratio.format_as_ratio();
             let line = SPEED_TABLE.format_row(&[
                 row,
                 unit,
@@ -166,6 +240,12 @@ impl fmt::Display for SpeedReportRow {
         }
         if let Some(ceiling) = summary.ceiling_per_s {
             write!(f, "  ceiling: {ceiling:.0} transactions/s")?;
+        }
+        if let Some(lane) = summary.limiting_lane {
+            write!(f, ", limited by: {lane}")?;
+        }
+        for lane in &summary.lanes {
+            write!(f, "\n{}", lane.format_line())?;
         }
         summary.stages.iter().try_for_each(|(stage, us)| write!(f, "\n  {stage:<27}{us:>28.2}"))
     }
@@ -199,6 +279,7 @@ mod tests {
         let samples = [2.0, 6.0, 14.0].map(|apply| SpeedBenchSample {
             value: apply + 2.0,
             stages: [("apply".to_owned(), apply), ("cut".to_owned(), 2.0)].into(),
+            lanes: BTreeMap::new(),
         });
         let expected = json!({
             "tested": {"min": 4.0, "value": 8.0, "max": 16.0},
@@ -206,6 +287,26 @@ mod tests {
             "ceilingPerS": 125_000.0,
         });
         assert_eq!(json!(SpeedBenchSummary::from_samples(&samples, None)), expected);
+    }
+
+    #[test]
+    fn longest_lane_limits_and_a_missing_one_is_named() {
+        let sample = |builder_us: f64| SpeedBenchSample {
+            lanes: [(SerialLane::Builder, builder_us), (SerialLane::Persister, 10.0)].into(),
+            ..builder_us.max(10.0).into()
+        };
+        let summary = SpeedBenchSummary::from_samples(&[sample(5.0)], Some(&[sample(20.0)]));
+        let fields = json!(summary);
+        assert_eq!(fields["limitingLane"], "persister");
+        assert_eq!(fields["ceilingPerS"], 100_000.0);
+        assert_eq!(fields["lanes"][0]["ratio"]["value"], 0.25);
+        assert_eq!(fields["lanes"][2], json!({"lane": "sealer", "tested": null}));
+
+        let mut report = SpeedReport::default();
+        let text =
+            report.add(SpeedBenchCase::LanesMix, SpeedBenchOutcome::Measured(summary)).to_string();
+        assert!(text.contains("100000 transactions/s, limited by: persister"), "{text}");
+        assert!(text.contains("sealer         NOT MEASURED"), "{text}");
     }
 
     #[test]

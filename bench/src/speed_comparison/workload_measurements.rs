@@ -19,13 +19,13 @@ use anyhow::ensure;
 use std::{collections::BTreeMap, path::Path};
 
 /// Name of the metric that counts the time a node spends in mutually exclusive stages.
-const SERIAL_SECONDS_METRIC: &str = "blockraft_serial_seconds_total";
+pub(super) const SERIAL_SECONDS_METRIC: &str = "blockraft_serial_seconds_total";
 /// The connection count and batch size of the loads that are sent in batches.
 pub(super) const BATCHED_SENDING: TxSendConcurrency =
     TxSendConcurrency { connections: 8, batch: 100 };
 /// Number of receipts that are fetched after a load. The other transactions are looked up in their
 /// blocks.
-const SAMPLED_RECEIPT_COUNT: usize = 20;
+pub(super) const SAMPLED_RECEIPT_COUNT: usize = 20;
 
 impl SpeedBenchmark<'_> {
     /// Returns the time per transaction that a node spends in stages that cannot run in parallel,
@@ -36,7 +36,7 @@ impl SpeedBenchmark<'_> {
         dir: &Path,
         kind: WorkloadKind,
     ) -> anyhow::Result<SpeedBenchSample> {
-        let count = self.args.count;
+        let count = self.args.batched_tx_count();
         let senders = self.args.accounts.into();
         let SignedWorkload { setup, measured } = self.cached_workload(kind, count, senders)?;
         let node = self.start_dev(program, &dir.join("data"), BLOCK_TIME_SECONDS).await?;
@@ -47,12 +47,12 @@ impl SpeedBenchmark<'_> {
         for (stage, us) in &mut stages {
             *us = (*us - before.get(stage).unwrap_or(&0.0)) / count as f64;
         }
-        let value = stages.values().sum();
+        let value: f64 = stages.values().sum();
         ensure!(
             value > 0.0,
             "the node does not export the metric {SERIAL_SECONDS_METRIC}: use a newer --bin, or select other rows with --only"
         );
-        Ok(SpeedBenchSample { value, stages })
+        Ok(SpeedBenchSample { stages, ..value.into() })
     }
 
     /// Returns the node's CPU time per transfer when transfers are sent in JSON-RPC batches, in
@@ -64,7 +64,7 @@ impl SpeedBenchmark<'_> {
     ) -> anyhow::Result<f64> {
         let workload = self.cached_workload(
             WorkloadKind::Transfer,
-            self.args.count,
+            self.args.batched_tx_count(),
             self.args.accounts.into(),
         )?;
         let node = self.start_dev(program, &dir.join("data"), BLOCK_TIME_SECONDS).await?;
