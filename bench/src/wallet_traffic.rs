@@ -151,7 +151,7 @@ impl WalletBenchmark<'_> {
             let mut runs = Vec::new();
             for _ in 0..args.repeats {
                 let accounts = self.prepare_accounts(&args.rpc_url).await?;
-                runs.push(self.run_wallets(library, accounts, &args.rpc_url, &[]).await?);
+                runs.push(self.run_wallets(library, accounts, &args.rpc_url, &[], None).await?);
             }
             report.add_comparison(library, vec![("--rpc-url".to_owned(), runs)]);
         }
@@ -216,7 +216,10 @@ impl WalletBenchmark<'_> {
         if let Some(quotas) = &self.quotas {
             quotas.enter_load_generator_cgroup()?;
         }
-        let run = self.run_wallets(library, accounts, endpoints, &nodes.cluster.pids()).await;
+        let forwarder_pid = forwarder.as_ref().map(|forwarder| forwarder.process.pid());
+        let run = self
+            .run_wallets(library, accounts, endpoints, &nodes.cluster.pids(), forwarder_pid)
+            .await;
         if let Some(quotas) = &self.quotas {
             quotas.leave_load_generator_cgroup()?;
         }
@@ -251,6 +254,7 @@ impl WalletBenchmark<'_> {
         accounts: Vec<WalletAccount>,
         endpoints: &[HttpEndpoint],
         member_pids: &[u32],
+        forwarder_pid: Option<u32>,
     ) -> anyhow::Result<WalletRun> {
         let warm_up = Duration::from_secs(self.args.warm_up.into());
         let duration = Duration::from_secs(self.args.seconds.into());
@@ -265,16 +269,20 @@ impl WalletBenchmark<'_> {
         }
 
         sleep(warm_up).await;
-        let cpu_ms = || member_pids.iter().map(|pid| process_cpu_ms(*pid).ok());
-        let cpu_ms_before: Vec<_> = cpu_ms().collect();
+        let pids: Vec<u32> = member_pids.iter().copied().chain(forwarder_pid).collect();
+        let cpu_ms = || pids.iter().map(|pid| process_cpu_ms(*pid));
+        let cpu_ms_before = cpu_ms().collect::<anyhow::Result<Vec<_>>>()?;
         while let Some(remaining) = end.checked_duration_since(Instant::now()) {
             sleep(remaining.min(PROGRESS_INTERVAL)).await;
             let seconds = start.elapsed().as_secs();
             let progress = format!("{library}, {seconds} s: {}", *log.borrow());
             self.scenario.format.print_progress(progress);
         }
-        let used_ms = cpu_ms().zip(cpu_ms_before).filter_map(|(now, before)| Some(now? - before?));
-        let busiest_ms = used_ms.max();
+        let mut cores = Vec::new();
+        for (now, before) in cpu_ms().zip(cpu_ms_before) {
+            cores.push((now? - before) as f64 / 1e3 / duration.as_secs_f64());
+        }
+        let (member_cores, forwarder_cores) = cores.split_at(member_pids.len());
 
         wallets.join_all().await.into_iter().collect::<anyhow::Result<()>>()?;
         let WalletLog { latencies_us, mined_txs, failed_txs, stale_reads, errors } =
@@ -282,7 +290,9 @@ impl WalletBenchmark<'_> {
         Ok(WalletRun {
             payments_per_s: latencies_us.len() as f64 / duration.as_secs_f64(),
             latency: LatencyPercentiles::from_micros(latencies_us),
-            busiest_member_cores: busiest_ms.map(|ms| ms as f64 / 1e3 / duration.as_secs_f64()),
+            busiest_member_cores: member_cores.iter().copied().reduce(f64::max),
+            forwarder_cores: forwarder_cores.first().copied(),
+            total_cores: (!cores.is_empty()).then(|| cores.iter().sum()),
             is_prepared: self.args.prepared,
             mined_txs,
             failed_txs,
