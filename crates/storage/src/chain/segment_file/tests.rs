@@ -115,8 +115,10 @@ fn segment_file_stores_an_undecodable_large_block_byte_for_byte() {
 fn storing_blocks_in_chunks_adds_at_most_ten_percent_overhead() {
     let dir = tempfile::tempdir().unwrap();
     let ratios = [None, Some(32)].map(|log_bytes| {
-        [10, 1000, 10_000].map(|account_count| {
-            let values = block(5000, account_count, log_bytes);
+        // The last two blocks have dictionaries just below and far above the fast level's limit.
+        let sizes = [(5000, 10), (5000, 1000), (5000, 10_000), (10_000, 3000), (30_000, 10_000)];
+        sizes.map(|(count, account_count)| {
+            let values = block(count, account_count, log_bytes);
             let compress =
                 |value: &Bytes| zstd::bulk::compress(value, COMPRESSION_LEVEL).unwrap().len();
             let file = write(&values);
