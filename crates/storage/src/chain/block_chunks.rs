@@ -13,6 +13,7 @@ use super::{
 use crate::StorageError;
 use alloy_primitives::{Address, B256, Bytes, map::AddressMap};
 use blockraft_keccak::keccak256_batch;
+use blockraft_primitives::Transaction;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -36,6 +37,11 @@ pub(super) fn tag_of_key(key: BlockSearchKey) -> TxLookupFingerprint {
 
 fn tag_of_hash(hash: &B256) -> TxLookupFingerprint {
     [hash[30], hash[31]]
+}
+
+/// Returns the tags of the hashes of a block's transactions, in block order.
+pub(super) fn hash_tags(transactions: &[Transaction]) -> Bytes {
+    transactions.iter().flat_map(|tx| tag_of_hash(tx.tx_hash())).collect()
 }
 
 /// The table of contents of a stored block's slices, which are separately readable groups of
@@ -118,14 +124,21 @@ pub(super) struct SlicedBlock {
 }
 
 impl SlicedBlock {
-    /// Verifies the stored body and receipts of a block, and splits them into slices.
-    pub(super) fn new(number: u64, body: &[u8], receipts: &[u8]) -> Result<Self, StorageError> {
+    /// Verifies the stored body and receipts of a block, and splits them into slices. Without the
+    /// block's [`hash_tags`], it hashes every transaction.
+    pub(super) fn new(
+        number: u64,
+        body: &[u8],
+        receipts: &[u8],
+        hash_tags: Option<Bytes>,
+    ) -> Result<Self, StorageError> {
         StoredBlockPart::Body.verify_checksum(number, body)?;
         StoredBlockPart::Receipts.verify_checksum(number, receipts)?;
-        Self::split_into_slices(body, receipts).ok_or_else(|| malformed_block_error(number))
+        Self::split_into_slices(body, receipts, hash_tags)
+            .ok_or_else(|| malformed_block_error(number))
     }
 
-    fn split_into_slices(body: &[u8], receipts: &[u8]) -> Option<Self> {
+    fn split_into_slices(body: &[u8], receipts: &[u8], hash_tags: Option<Bytes>) -> Option<Self> {
         let lists = [rlp_payload(rlp_payload(body)?)?, rlp_payload(receipts)?];
         let margins = [surrounding_bytes(body, lists[0]), surrounding_bytes(receipts, lists[1])];
         let [mut transactions, mut receipts] = lists.map(RlpItems);
@@ -161,10 +174,7 @@ impl SlicedBlock {
             infos.push(BlockSliceInfo { receipts_offset: lengths[0], log_tags, ..first });
             slices.push([&start[0][..lengths[0]], &start[1][..lengths[1]]].concat().into());
         }
-        let hash = |chunk| keccak256_batch(chunk, RlpTransactionView::write_hash_preimage);
-        let hashes = parsed.chunks(HASH_CHUNK_LEN).flat_map(hash);
-        let hashes = hashes.zip(&parsed).map(|(hash, tx)| tx.saved_hash().unwrap_or(hash));
-        let hash_tags = hashes.flat_map(|hash| tag_of_hash(&hash)).collect();
+        let hash_tags = hash_tags.unwrap_or_else(|| compute_hash_tags(&parsed));
         Some(Self { outline: BlockSliceDirectory { slices: infos, hash_tags, margins }, slices })
     }
 
@@ -206,6 +216,14 @@ impl SlicedBlock {
 
 pub(super) fn malformed_block_error(number: u64) -> StorageError {
     StorageError::corrupt(format!("block {number}"), "its transactions or receipts are malformed")
+}
+
+/// Hashes stored transactions, and returns the same tags as [`hash_tags`].
+fn compute_hash_tags(transactions: &[RlpTransactionView<'_>]) -> Bytes {
+    let hash = |chunk| keccak256_batch(chunk, RlpTransactionView::write_hash_preimage);
+    let hashes = transactions.chunks(HASH_CHUNK_LEN).flat_map(hash);
+    let hashes = hashes.zip(transactions).map(|(hash, tx)| tx.saved_hash().unwrap_or(hash));
+    hashes.flat_map(|hash| tag_of_hash(&hash)).collect()
 }
 
 /// Returns copies of the bytes of `value` before and after `items`, which is a part of it.

@@ -4,13 +4,13 @@
 //! reader gets an error.
 
 use super::{
-    block_chunks::SlicedBlock,
+    block_chunks::{self, SlicedBlock},
     block_index::{BlockSearchIndex, SearchIndexRun},
     block_location_catalog::{self, HEAD_HEADER_KEY, StoredBlockRanges},
     block_record::{self, EncodedBlockParts, EncodedBlockRecord, StoredBlockPart},
     index_keys::{self, BlockSearchKey},
     maintenance_state::BlockMaintenanceState,
-    segment_file::SegmentReader,
+    segment_file::{SegmentReader, is_stored_in_slices},
     size_bounded_cache::BoundedCache,
     sorted_index_file::SearchIndexPosting,
 };
@@ -70,6 +70,9 @@ pub(crate) struct BlockStore {
     /// Cache of the index keys of blocks that are not on disk yet, keyed by hash and by whether
     /// they are only those of logs.
     pub(super) unpersisted_keys: BoundedCache<(B256, bool), Vec<BlockSearchKey>>,
+    /// Cache of the tags of the transaction hashes of large blocks in the table, keyed by block
+    /// hash. Sealing would otherwise hash every transaction again.
+    pub(super) unsealed_hash_tags: BoundedCache<B256, Bytes>,
 }
 
 /// The storage location of a block.
@@ -101,6 +104,7 @@ impl BlockStore {
             decoded_blocks: BoundedCache::within_budget(BLOCK_CACHE_BYTES_MAX),
             sliced_blocks: BoundedCache::within_budget(BLOCK_CACHE_BYTES_MAX),
             unpersisted_keys: BoundedCache::within_budget(BLOCK_INDEX_CACHE_BYTES_MAX),
+            unsealed_hash_tags: BoundedCache::within_budget(BLOCK_INDEX_CACHE_BYTES_MAX),
         };
         // A damaged list of runs is treated as empty, so the index is rebuilt.
         let runs = block_location_catalog::read_run_entries(&blocks.env.begin_read()?)?
@@ -220,7 +224,7 @@ impl BlockStore {
             ("segment_frames", self.segments.frames.memory_bytes()),
             ("segment_outlines", self.segments.outlines.memory_bytes()),
             ("index_pages", self.index.page_cache.memory_bytes()),
-            ("unsealed_index", self.index.memory_bytes()),
+            ("unsealed_index", self.index.memory_bytes() + self.unsealed_hash_tags.memory_bytes()),
             ("unwritten_index", self.unpersisted_keys.memory_bytes()),
         ]
     }
@@ -235,6 +239,11 @@ impl BlockStore {
         for (index, CommittedBlock { block, diff, access_list }) in blocks.iter().enumerate() {
             let (values, keys) = block_record::encode_block_parts(block, diff);
             self.put_block(tx, block.number(), &values, &keys, access_list.as_ref())?;
+            if is_stored_in_slices(&values) {
+                let tags = block_chunks::hash_tags(&block.transactions);
+                let bytes = tags.len();
+                self.unsealed_hash_tags.insert(block.hash(), Arc::new(tags), bytes);
+            }
             if index + 1 == blocks.len() {
                 set_head(tx, block.number(), &values[0])?;
             }

@@ -26,7 +26,7 @@ use blockraft_primitives::limits::{
     BAL_RETENTION_BLOCK_COUNT, BLOCK_SEGMENT_TARGET_BYTES, LEADER_FREE_DISK_BYTES_MIN,
     SEGMENT_BLOCK_COUNT_MAX,
 };
-use std::{collections::BTreeSet, ops::Range, path::Path};
+use std::{collections::BTreeSet, ops::Range, path::Path, sync::Arc};
 
 /// Determines which blocks are moved from the MDBX table into immutable segment files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -205,7 +205,7 @@ impl BlockStore {
         self.require_free_space(records.iter().map(|record| record.size_bytes() as u64).sum())?;
         let id = state.allocate_file_id();
         let mut writer = SegmentWriter::create(self.segments.path(id))?;
-        records.iter().try_for_each(|record| writer.push(record.number(), &record.parts))?;
+        records.iter().try_for_each(|record| writer.push(record.number(), &record.parts, None))?;
         let blocks = records[0].number()..records[0].number() + records.len() as u64;
         Ok(BlockFileCatalogEntry { id, blocks, bytes: writer.finish()?, postings: 0 })
     }
@@ -281,7 +281,9 @@ impl BlockStore {
             }
             postings.extend(keys.into_iter().map(|key| (key, end)));
             bytes += values.iter().map(|value| value.len() as u64).sum::<u64>();
-            writer.push(end, &values)?;
+            let hash = block_record::decode_block_hash(end, &values[0]).ok();
+            let hash_tags = hash.and_then(|hash| self.unsealed_hash_tags.remove(&hash));
+            writer.push(end, &values, hash_tags.map(Arc::unwrap_or_clone))?;
             end += 1;
         }
         let segment =

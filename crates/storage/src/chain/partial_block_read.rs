@@ -144,7 +144,7 @@ impl BlockStore {
                     let receipts = value(StoredBlockPart::Receipts)?;
                     // The outline adds up to a tenth.
                     let bytes = (body.len() + receipts.len()) * 11 / 10 + size_of::<SlicedBlock>();
-                    SlicedBlock::new(number, &body, &receipts).map(|block| (block, bytes))
+                    SlicedBlock::new(number, &body, &receipts, None).map(|block| (block, bytes))
                 })?;
                 read(header, &block.outline, &|slice_index| Ok(block.slices[slice_index].clone()))
             }

@@ -92,18 +92,18 @@ impl SegmentWriter {
         Ok(Self { file, compressor, frames: Vec::new(), open_frames: Default::default() })
     }
 
-    /// Appends the next block to the segment.
+    /// Appends the next block to the segment. See [`SlicedBlock::new`] for `hash_tags`.
     pub(super) fn push(
         &mut self,
         number: u64,
         values: &EncodedBlockParts,
+        hash_tags: Option<Bytes>,
     ) -> Result<(), StorageError> {
+        let is_large = is_stored_in_slices(values);
         let [header, body, receipts] = values;
         let mut values: [&[u8]; 3] = [header, body, receipts];
         // A damaged block cannot be split into slices, and is stored unchanged.
-        if body.len() + receipts.len() >= SLICED_BLOCK_BYTES_MIN
-            && let Ok(block) = SlicedBlock::new(number, body, receipts)
-        {
+        if is_large && let Ok(block) = SlicedBlock::new(number, body, receipts, hash_tags) {
             self.write_slices(number, block)?;
             values[1..].fill(&[]);
         }
@@ -169,6 +169,11 @@ impl SegmentWriter {
         )?);
         Ok(())
     }
+}
+
+/// Returns whether a block is large enough for a segment to store it in slices.
+pub(super) fn is_stored_in_slices([_, body, receipts]: &EncodedBlockParts) -> bool {
+    body.len() + receipts.len() >= SLICED_BLOCK_BYTES_MIN
 }
 
 fn write_frame(

@@ -64,6 +64,11 @@ impl<K: Clone + Eq + Hash, V> BoundedCache<K, V> {
         self.entries.insert(key, (value, bytes + ENTRY_OVERHEAD_BYTES));
     }
 
+    /// Removes a value, and returns it.
+    pub(super) fn remove(&self, key: &K) -> Option<Arc<V>> {
+        self.entries.remove(key).map(|(_, (value, _))| value)
+    }
+
     /// Returns a cached value, or else caches the one that `load` returns with its bytes.
     /// Concurrent callers do not wait for each other, so a cancelled or descheduled reader delays
     /// no other.

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::chain::{
-    block_record,
+    block_chunks, block_record,
     zero_copy_rlp::{RlpTransactionView, rlp_payload},
 };
 use alloy_consensus::{
@@ -45,7 +45,7 @@ fn block(count: u64, account_count: u64, log_bytes: Option<usize>) -> EncodedBlo
 fn write(values: &EncodedBlockParts) -> Vec<u8> {
     let file = tempfile::NamedTempFile::new().unwrap();
     let mut writer = SegmentWriter::create(file.path().to_owned()).unwrap();
-    writer.push(7, values).unwrap();
+    writer.push(7, values, None).unwrap();
     writer.finish().unwrap();
     std::fs::read(file.path()).unwrap()
 }
@@ -83,8 +83,17 @@ fn encoding_of_segment_files_with_chunked_blocks_is_stable() {
     let reader = open(dir.path(), &hex::decode(file.replace('\n', "")).unwrap());
     assert_eq!(reader.read_parts(1, 7).unwrap(), values);
     // The tags and positions are part of the format too.
-    let expected = SlicedBlock::new(7, &values[1], &values[2]).unwrap().outline;
+    let expected = SlicedBlock::new(7, &values[1], &values[2], None).unwrap().outline;
     assert_eq!(reader.read_outline(1, 7).unwrap().unwrap().outline, expected);
+}
+
+#[test]
+fn outline_is_the_same_with_kept_and_with_computed_hash_tags() {
+    let values = block(600, 20, Some(32));
+    let (decoded, _) = block_record::decode_block_parts(7, &values).unwrap();
+    let kept = block_chunks::hash_tags(&decoded.transactions);
+    let outline = |tags| SlicedBlock::new(7, &values[1], &values[2], tags).unwrap().outline;
+    assert_eq!(outline(Some(kept)), outline(None));
 }
 
 #[test]
