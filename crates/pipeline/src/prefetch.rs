@@ -2,7 +2,7 @@
 //!
 //! A block's threads read one page after the other, and wait for the disk each time. Once the state
 //! is larger than memory, that wait is most of a block's time. Known keys are therefore requested
-//! in batches, and [`TrialRunner`] finds the slots of calls. No outcome depends on either.
+//! in batches, and `TrialRunner` finds the slots of calls. No outcome depends on either.
 
 pub(crate) mod account_prefetch;
 mod trial_runs;

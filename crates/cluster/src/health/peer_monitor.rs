@@ -34,7 +34,7 @@ const LEADER_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between probes of the leader while this member is not in sync.
 const SYNCING_LEADER_PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Probes the other members periodically, and owns the [`PeerTable`] of their responses. The
+/// Probes the other members periodically, and owns the `PeerTable` of their responses. The
 /// other tasks of this crate reach the chain, Raft and the faults through it.
 #[derive(Debug)]
 pub struct PeerMonitor {

@@ -69,7 +69,7 @@ impl FollowService {
         self.settings.monitor.kind.expects_upstream_blocks(logged)
     }
 
-    /// Decodes another member's [`FollowModeLeaderRequest`], and returns the encoded response.
+    /// Decodes another member's `FollowModeLeaderRequest`, and returns the encoded response.
     pub async fn respond(&self, request: &[u8]) -> Result<bytes::Bytes, PeerHandlerError> {
         let request = wire_messages::from_json(request)?;
         Ok(wire_messages::to_json(&self.handle_request(&request).await))
