@@ -245,8 +245,8 @@ pub const OPEN_SEGMENT_COUNT_MAX: usize = 16;
 /// Maximum memory of each cache of stored blocks (decoded blocks, frames of segments, and slices of
 /// other blocks), in bytes. At the limit: evicts.
 pub const BLOCK_CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Maximum memory of each cache of the block index (pages, outlines of large blocks, and keys of
-/// unwritten blocks), in bytes. At the limit: evicts.
+/// Maximum memory of each cache of the block index (pages, outlines of large blocks, hash tags of
+/// unsealed blocks, and keys of unwritten blocks), in bytes. At the limit: evicts.
 pub const BLOCK_INDEX_CACHE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum memory of the most recently persisted blocks, which stay decoded for clients, in bytes.
 pub const RECENT_BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
