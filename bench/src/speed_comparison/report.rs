@@ -1,6 +1,6 @@
 //! The table of `blockraft-bench speed`.
 
-use super::{SpeedBenchCase, serial_lanes::SerialLane};
+use super::SpeedBenchCase;
 use crate::{
     cluster_harness::ScenarioReport,
     stats::{SampleSpread, median},
@@ -17,6 +17,34 @@ const SPEED_TABLE: TableLayout<'static> = TableLayout::FixedWidth(&[
     TableColumn::Right("reference", 28),
     TableColumn::Right("tested / reference", 21),
 ]);
+
+/// Work that a node does for one block or batch at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum SerialLane {
+    Builder,
+    Persister,
+    Sealer,
+    FollowerApply,
+    PoolLock,
+}
+
+impl SerialLane {
+    pub(super) const ALL: [Self; 5] =
+        [Self::Builder, Self::Persister, Self::Sealer, Self::FollowerApply, Self::PoolLock];
+}
+
+impl fmt::Display for SerialLane {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Builder => "builder",
+            Self::Persister => "persister",
+            Self::Sealer => "sealer",
+            Self::FollowerApply => "follower-apply",
+            Self::PoolLock => "pool-lock",
+        })
+    }
+}
 
 /// One measurement of one program, in the unit of its row.
 #[derive(Clone, Debug)]

@@ -7,7 +7,7 @@
 use super::{
     SpeedBenchmark,
     compared_programs::BenchmarkedProgram,
-    report::SpeedBenchSample,
+    report::{SerialLane, SpeedBenchSample},
     request_latency::UNREACHED_BLOCK_TIME_SECONDS,
     thread_usage::{ProcessThreads, ThreadUsage},
     workload_measurements::{BATCHED_SENDING, SAMPLED_RECEIPT_COUNT, SERIAL_SECONDS_METRIC},
@@ -25,11 +25,10 @@ use crate::{
     workload_sender::{SendWorkloadOptions, send_workload},
 };
 use anyhow::{Context, ensure};
-use serde::Serialize;
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
-    fmt, fs,
+    fs,
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
@@ -45,34 +44,6 @@ const FOLLOWER_BLOCK_COUNT: usize = 5;
 /// The pause after each block. The persister writes every half second.
 const PERSIST_PAUSE: Duration = Duration::from_millis(600);
 const POOL_POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// Work that a node does for one block or batch at a time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub(super) enum SerialLane {
-    Builder,
-    Persister,
-    Sealer,
-    FollowerApply,
-    PoolLock,
-}
-
-impl SerialLane {
-    pub(super) const ALL: [Self; 5] =
-        [Self::Builder, Self::Persister, Self::Sealer, Self::FollowerApply, Self::PoolLock];
-}
-
-impl fmt::Display for SerialLane {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Builder => "builder",
-            Self::Persister => "persister",
-            Self::Sealer => "sealer",
-            Self::FollowerApply => "follower-apply",
-            Self::PoolLock => "pool-lock",
-        })
-    }
-}
 
 /// What a single node has used for a whole workload.
 #[derive(Debug, Default)]
