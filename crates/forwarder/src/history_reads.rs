@@ -2,7 +2,8 @@
 //! members that retain more. They travel over HTTP, also for a client's WebSocket.
 //!
 //! A repeated read demands the shown position like any other, and a repeated poll starts from the
-//! same cursor. The first response stands only if no member with more history is in sync.
+//! same cursor. The first response stands only if no member with more history is in sync, and
+//! never in place of a primary that has more: dividing a read must not make it go back.
 
 use super::{
     FAILOVER_BACKOFF, FAILOVER_TIMEOUT, NO_MEMBER_MESSAGE,
@@ -31,6 +32,8 @@ use tokio::time::{Instant, sleep};
 pub(super) struct HistoryRead {
     calls: ServedCalls,
     sources: Vec<HistorySource>,
+    /// The member that would have served the request if it had not been divided.
+    primary: usize,
 }
 
 /// The calls that are repeated at one member.
@@ -63,6 +66,7 @@ impl HistoryRead {
         let history = routing.history(member)?;
         let sources =
             routing.history_sources(history, |member| members.telemetry.in_flight(member));
+        let primary = routing.primary;
         drop(routing);
         if sources.is_empty() {
             return None;
@@ -70,7 +74,7 @@ impl HistoryRead {
 
         let calls = ServedCalls::with_gaps(request, response, history, members.classify_method)?;
         let may_gain = sources.iter().any(|source| calls.request_for(source.history).is_some());
-        may_gain.then_some(Self { calls, sources })
+        may_gain.then_some(Self { calls, sources, primary })
     }
 
     /// Returns the completed response, and updates the `cursors` that came with the first one.
@@ -83,6 +87,7 @@ impl HistoryRead {
         attempts: &mut RequestAttempts,
         cursors: &mut ReturnedCursors,
     ) -> String {
+        let mut unavailable_history = None;
         for HistorySource { member, history } in self.sources {
             let Some(body) = self.calls.request_for(history) else { continue };
             let class = RequestClass::of_request(body.as_bytes(), members.classify_method);
@@ -92,7 +97,18 @@ impl HistoryRead {
             if let Some((response, returned)) = repeated.send(attempts).await {
                 self.calls.record_response(history, is_ready, &response);
                 cursors.extend(returned);
+            } else if member == self.primary {
+                unavailable_history = Some(history);
             }
+        }
+
+        // The primary was lost, so the calls fail unless another member has made up for it.
+        if let Some(history) = unavailable_history
+            && let Some(body) = self.calls.request_for(history)
+        {
+            members.telemetry.report_unserved(None);
+            let errors = fail_all_calls(body.as_bytes(), NO_MEMBER_MESSAGE);
+            self.calls.record_response(history, true, errors.as_bytes());
         }
         self.calls.into_response()
     }

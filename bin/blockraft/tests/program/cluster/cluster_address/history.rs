@@ -7,6 +7,8 @@ use super::{
 };
 use crate::cluster::harness::{Devnet, eventually, http_client, wait_for_receipt};
 use blockraft_primitives::limits::RPC_WEBSOCKET_READ_COUNT_MAX;
+use blockraft_test_support::send_signal;
+use futures::future::join_all;
 use serde_json::{Value, json};
 
 /// Returns reads of the block with this receipt, of its state, and of ranges that include it.
@@ -134,6 +136,44 @@ async fn archive_serves_what_the_primary_has_pruned_and_only_that_gets_its_limit
         let response = post_json(&url, "", &old_balance).await;
         assert_eq!(response, post_json(&voter, "", &old_balance).await);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn divided_read_of_pruned_history_fails_if_the_primary_that_has_it_is_lost() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
+    for id in [2, 3] {
+        let node = net.node(id);
+        node.set_env("BLOCKRAFT_HISTORY", "128".to_owned());
+        node.restart_gracefully().await;
+        wait_until_ready(&node.url).await;
+    }
+    let urls = [0, 1, 2].map(|index| net.nodes[index].url.clone());
+    expect_result(&http_client(&urls[0]), "anvil_mine", json!([300])).await;
+    let old_balance = json_rpc_request("eth_getBalance", json!([ALICE, "0x1"]));
+    for member in &urls[1..] {
+        eventually("the member has pruned", OPERATION_TIMEOUT, async || {
+            let response = post_json(member, "", &old_balance).await;
+            response.to_string().contains("historical state").then_some(())
+        })
+        .await;
+    }
+
+    let url = start_forwarder(&[&urls[0], &urls[1], &urls[2]]).await;
+    wait_until_ready(&url).await;
+    eventually("the first member is the primary", OPERATION_TIMEOUT, async || {
+        let is_divided = [2, 3].iter().all(|id| member_status(&url, *id)["sharesLoad"] == true);
+        (is_divided && member_status(&url, 1)["primary"] == true).then_some(())
+    })
+    .await;
+    assert!(post_json(&url, "", &old_balance).await["result"].is_string());
+
+    // The first reads wait at the stopped primary and then move on, and the others are divided.
+    send_signal(net.node(1).pid, "STOP");
+    let responses = join_all((0..16).map(|_| post_json(&url, "", &old_balance))).await;
+    send_signal(net.node(1).pid, "CONT");
+    let is_unserved = |response: &Value| response.to_string().contains("no member");
+    assert!(responses.iter().any(is_unserved), "{responses:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
