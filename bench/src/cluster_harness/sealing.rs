@@ -88,7 +88,7 @@ impl StoredTxSize {
 
 /// Waits until every node has sealed a segment and is idle. Returns the CPU time that each used
 /// meanwhile, in milliseconds and without idle intervals. After a timeout it returns the time so
-/// far, and [`sealed_share`] shows what is missing.
+/// far, and [`sealed_share`] reports the share that was sealed by then.
 pub(crate) async fn wait_for_sealing(
     pids: &[u32],
     datadirs: &[PathBuf],

@@ -45,7 +45,7 @@ const FOLLOWER_BLOCK_COUNT: usize = 5;
 const PERSIST_PAUSE: Duration = Duration::from_millis(600);
 const POOL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What a single node has used for a whole workload.
+/// The times and sizes that a single node has measured over a whole workload.
 #[derive(Debug, Default)]
 struct NodeUsage {
     tx_count: usize,

@@ -1,5 +1,5 @@
-//! This member's chain: the store, the trie and the pool that all steps share, and what is derived
-//! from them.
+//! This member's chain: the store, the trie and the pool that all steps share, with the caches and
+//! checks that depend on them.
 
 pub(crate) mod audit_budget;
 pub(crate) mod chain_view_adapter;

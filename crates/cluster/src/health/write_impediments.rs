@@ -1,4 +1,4 @@
-//! What a member reports about its own ability to write.
+//! A member's report of the parts of a write that it cannot perform.
 
 use blockraft_api::WriteStopCause;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! What the producer needs to know about its member's fitness to lead.
+//! The interface through which the producer checks its member's fitness to lead.
 
 use crate::clock::BlockTimestampClock;
 use blockraft_primitives::NodeId;

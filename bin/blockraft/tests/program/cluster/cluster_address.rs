@@ -182,7 +182,7 @@ async fn shared_rpc_endpoint_survives_member_crash_hang_and_quorum_loss() {
     run_on_datadir(dir.path(), &["member", "list"]).unwrap();
     let mut survivors = vec![1, 2, 3];
     for _ in 0..2 {
-        // The last member may serve a read only if it has applied all that the others have shown.
+        // The last member may serve a read only after it has applied every entry already shown.
         let shown = expect_result(&cluster, "blockraft_status", json!([])).await;
         let serving = shown["nodeId"].as_u64().unwrap();
         survivors.retain(|id| *id != serving);
