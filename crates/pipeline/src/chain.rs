@@ -23,7 +23,7 @@ use crate::{
     error::ChainError,
     observe::{block_timeline::TxLifecycleRecorder, remote_work_totals::WorkForPeersTotals},
     peers::request_deadline::InFlightLeaderWrites,
-    threads::{block_threads::BlockThreadPool, txpool_threads::TxPoolUpdateThreads},
+    threads::block_threads::BlockThreadPool,
 };
 use alloy_primitives::{Address, B256, U256};
 use blockraft_api::{BadBlockCache, HeadHistory, TxTimeline, VisibleLogPosition};
@@ -57,8 +57,6 @@ pub struct ReplicatedChain {
     /// The threads that execute blocks and compute their roots. Sender recovery uses a different
     /// pool, so that neither queues behind the other.
     pub workers: Arc<BlockThreadPool>,
-    /// The threads that apply large entries to the pool, unless there are too few cores.
-    pub pool_threads: Option<TxPoolUpdateThreads>,
     /// This node's block-building options, which the replicated settings override.
     pub local_options: LocalBlockOptions,
     /// The recent changes of the head, and the broadcast of new ones.
@@ -121,7 +119,6 @@ pub fn open_chain(
     let trie = HeadStateTrie::open(store.clone(), workers.clone(), trie_memory_bytes)?;
     let chain = Arc::new(ReplicatedChain {
         pool: Arc::default(),
-        pool_threads: TxPoolUpdateThreads::new(thread_count),
         local_options: options.local,
         head_history: Arc::new(HeadHistory::new(&store)),
         visible_position: Mutex::new(startup_visible_position(&store)),

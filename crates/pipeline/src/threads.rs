@@ -2,4 +2,3 @@
 
 pub(crate) mod block_threads;
 pub(crate) mod lazy_thread_pool;
-pub(crate) mod txpool_threads;

@@ -7,7 +7,7 @@ use blockraft_primitives::{
     Account, AppliedLogPosition, ClusterGenesis, DevelopmentChainState, ReplicatedSettings,
     SealedBlock, StateDiff, StateDiffIndex, StateReadError, StateReader, to_fork_local_diff,
 };
-use blockraft_txpool::{PoolTaskRunner, TransactionPool};
+use blockraft_txpool::TransactionPool;
 use std::{ops::Deref, sync::Arc};
 
 /// A stage of transaction processing that holds the pool's lock. The node measures the time of
@@ -79,12 +79,6 @@ pub trait ChainView {
     /// stage.
     fn pool_for_stage(&self, _stage: TxPoolLockStage) -> impl Deref<Target = TransactionPool> {
         self.pool()
-    }
-
-    /// Returns the threads that apply an entry with this number of transactions to the pool, or
-    /// `None` for the calling thread.
-    fn pool_workers(&self, _tx_count: usize) -> Option<&dyn PoolTaskRunner> {
-        None
     }
 
     /// Returns the levels of the base fee after the head, or `None` if they are unknown.

@@ -136,8 +136,7 @@ impl NonBlockUpdateStep {
         let changes = match self.pool_update {
             TxPoolUpdate::None => Vec::new(),
             TxPoolUpdate::Admit { batch, accounts, rules } => {
-                let workers = chain.pool_workers(batch.transactions.len());
-                let admitted = pool.admit_with_accounts(index, &batch, &accounts, &rules, workers);
+                let admitted = pool.admit_with_accounts(index, &batch, &accounts, &rules);
                 let mut verdicts = admitted.tx_results.iter();
                 let mut entered = batch.transactions;
                 entered.retain(|_| verdicts.next().is_some_and(Result::is_ok));
@@ -276,8 +275,7 @@ impl AppendBlockStep {
         };
         let (block, changes, development) = match self.content {
             AppendedBlockContent::FromPool(entry) => {
-                let workers = chain.pool_workers(entry.transactions.len());
-                let included = pool.include_checked_block(index, &entry, workers);
+                let included = pool.include_checked_block(index, &entry);
                 let block = committed_cluster_block(*entry, self.hash, included.transactions);
                 (block, included.pool_changes, chain.development_state().after_block())
             }

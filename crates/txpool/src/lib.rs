@@ -4,7 +4,7 @@
 //! applies log entries to its [`TransactionPool`], from which the leader selects the transactions
 //! of a block. [`PoolError`] has geth's text for each refusal.
 //!
-//! **Invariants**: the same entries give the same pool on every member, with any number of threads.
+//! **Invariants**: the same entries give the same pool on every member.
 //! No hash map is iterated into output. Every queue has a limit from
 //! [`limits`](blockraft_primitives::limits).
 
@@ -24,8 +24,8 @@ pub use intrinsic_gas::{
 };
 pub use pool::{
     BlockInclusionError, CandidateTxOrder, InFlightNonces, PoolAdmissionResult,
-    PoolBlockInclusionResult, PoolExpiryTracker, PoolRemovalReason, PoolTaskRunner, PoolUpdateTask,
-    PrecheckedTxBatch, SenderPoolContent, TransactionPool,
+    PoolBlockInclusionResult, PoolExpiryTracker, PoolRemovalReason, PrecheckedTxBatch,
+    SenderPoolContent, TransactionPool,
 };
 pub use stateless_validation::{
     LocalTxSubmissionRules, TxAdmissionRules, UnpayableTransaction, allowed_impersonated_sender,

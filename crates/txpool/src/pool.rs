@@ -28,9 +28,7 @@ mod dev_chain_commands;
 mod engine_api_blocks;
 mod eviction;
 mod expiry;
-mod parallel_admission;
 mod removal_history;
-mod sender_partitions;
 mod sender_queue;
 #[cfg(test)]
 mod tests;
@@ -40,18 +38,19 @@ pub use block_inclusion::{BlockInclusionError, PoolBlockInclusionResult};
 pub use candidate_selection::{CandidateTxOrder, InFlightNonces};
 pub use expiry::PoolExpiryTracker;
 pub use removal_history::PoolRemovalReason;
-pub use sender_partitions::{PoolTaskRunner, PoolUpdateTask};
 
 use alloy_consensus::Transaction as _;
 use alloy_eips::eip2718::Encodable2718;
-use alloy_primitives::{Address, B256, map::B256Map};
+use alloy_primitives::{
+    Address, B256,
+    map::{AddressMap, B256Map},
+};
 use blockraft_primitives::{
     Account, PoolAdmissionId, PoolTransactionRecord, StoredPoolChange, Transaction,
 };
 use candidate_selection::ExecutableTxIndex;
 use eviction::PoolCapacity;
 use removal_history::PoolRemovalHistory;
-use sender_partitions::{SenderQueuePartition, SenderQueues};
 use sender_queue::{SenderQueue, SenderQueueEntry, SenderQueueSummary};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -67,7 +66,7 @@ pub struct TransactionPool {
     /// The sequence numbers, by hash, of the transactions that may still be offered to a block.
     ids_by_hash: B256Map<PoolAdmissionId>,
     /// Each sender's queue of transactions that may still be offered to a block.
-    senders: SenderQueues,
+    senders: AddressMap<SenderQueue>,
     /// Ids of the retired transactions, which are no longer offered but may be in a proposed block,
     /// ordered by the index of the log entry that retired them.
     retired: BTreeSet<(u64, PoolAdmissionId)>,
@@ -106,16 +105,16 @@ impl SenderQueueEdit {
     /// Applies `edit` to a sender's transaction queue, if it has one. `edit` returns the
     /// transactions that it removed.
     fn apply(
-        partition: &mut SenderQueuePartition,
+        senders: &mut AddressMap<SenderQueue>,
         address: Address,
         edit: impl FnOnce(&mut SenderQueue) -> Vec<SenderQueueEntry>,
     ) -> Option<Self> {
-        let sender = partition.get_mut(&address)?;
+        let sender = senders.get_mut(&address)?;
         let before = sender.summary();
         let removed = edit(sender);
         let after = sender.summary();
         if sender.is_empty() {
-            partition.remove(&address);
+            senders.remove(&address);
         }
         Some(Self { before, after, removed })
     }
@@ -286,8 +285,7 @@ impl TransactionPool {
         let address = record.transaction.signer();
         self.ids_by_hash.insert(entry.hash, entry.id);
         self.authorizations.extend(entry.authorizations());
-        let sender = self.senders.partition_mut(&address).entry(address);
-        let sender = sender.or_insert_with(|| SenderQueue::new(state_nonce));
+        let sender = self.senders.entry(address).or_insert_with(|| SenderQueue::new(state_nonce));
         let before = sender.summary();
         let replaced = sender.insert(entry);
         let after = sender.summary();
@@ -334,9 +332,7 @@ impl TransactionPool {
     fn remove_live(&mut self, tx: &Transaction) {
         let address = tx.signer();
         let remove = |sender: &mut SenderQueue| sender.remove(tx.nonce()).into_iter().collect();
-        if let Some(edit) =
-            SenderQueueEdit::apply(self.senders.partition_mut(&address), address, remove)
-        {
+        if let Some(edit) = SenderQueueEdit::apply(&mut self.senders, address, remove) {
             self.reindex_after_edit(address, &edit);
         }
     }

@@ -10,7 +10,7 @@ use blockraft_primitives::{
 };
 use blockraft_replica::{BaseFeeLevels, ChainView, TxPoolLockStage};
 use blockraft_storage::{StateView, StorageError};
-use blockraft_txpool::{PoolTaskRunner, TransactionPool};
+use blockraft_txpool::TransactionPool;
 use std::{ops::Deref, sync::Arc};
 
 impl ChainView for ReplicatedChain {
@@ -66,10 +66,6 @@ impl ChainView for ReplicatedChain {
 
     fn pool_for_stage(&self, stage: TxPoolLockStage) -> impl Deref<Target = TransactionPool> {
         TimedLockGuard::new(self.pool.read(), stage)
-    }
-
-    fn pool_workers(&self, tx_count: usize) -> Option<&dyn PoolTaskRunner> {
-        self.pool_threads.as_ref()?.for_entry(tx_count)
     }
 
     fn base_fee_levels(&self) -> Option<BaseFeeLevels> {

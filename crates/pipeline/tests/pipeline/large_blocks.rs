@@ -1,4 +1,4 @@
-//! Entries that are large enough for the pool's threads and for prefetching.
+//! Entries that are large enough for prefetching.
 
 use super::*;
 use alloy_primitives::Signature;
@@ -27,7 +27,7 @@ fn payments(world: &mut ChainTestHarness) -> Bytes {
 }
 
 #[test]
-fn nodes_with_serial_and_multithreaded_tx_pools_agree_on_large_transfer_blocks() {
+fn members_with_different_thread_counts_agree_on_large_transfer_blocks() {
     let dir = tempfile::tempdir().unwrap();
     let [mut world, other] = ["leader", "follower"]
         .map(|name| ChainTestHarness::new(&dir.path().join(name), &[("shanghai", 0)], 5));
@@ -35,7 +35,6 @@ fn nodes_with_serial_and_multithreaded_tx_pools_agree_on_large_transfer_blocks()
     let store = Store::open(&dir.path().join("follower")).unwrap();
     let options = ChainOptions { threads: Some(4), ..ChainOptions::default() };
     let follower = blockraft_pipeline::chain::open_chain(store, options, usize::MAX).unwrap();
-    assert!(follower.pool_threads.is_some() && world.chain.pool_threads.is_none());
     let apply = |world: &mut ChainTestHarness, entry: &[u8]| {
         let position = world.next_position();
         for chain in [&world.chain, &follower] {

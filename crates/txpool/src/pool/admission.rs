@@ -1,7 +1,7 @@
 //! Admission of transactions to the pool.
 
 use super::{
-    PoolRemovalReason, PoolTaskRunner, TransactionPool,
+    PoolRemovalReason, TransactionPool,
     authorization_nonces::{authorized_nonces, sender_nonce_after},
     sender_queue::{SenderQueue, max_transaction_cost},
 };
@@ -143,18 +143,16 @@ impl TransactionPool {
         for tx in &batch.transactions {
             accounts.entry(tx.signer()).or_insert_with(|| account_of(tx.signer()));
         }
-        self.admit_with_accounts(index, batch, &accounts, rules, None)
+        self.admit_with_accounts(index, batch, &accounts, rules)
     }
 
-    /// Like [`Self::admit`], with the account of every sender already read, and optionally on
-    /// several threads.
+    /// Like [`Self::admit`], with the account of every sender already read.
     pub fn admit_with_accounts(
         &mut self,
         index: u64,
         batch: &TxAdmissionBatch,
         accounts: &AddressMap<Account>,
         rules: &TxAdmissionRules,
-        workers: Option<&dyn PoolTaskRunner>,
     ) -> PoolAdmissionResult {
         let transactions = &batch.transactions;
         let mut result = PoolAdmissionResult {
@@ -162,10 +160,7 @@ impl TransactionPool {
             changes: Vec::with_capacity(transactions.len()),
             promoted_transactions: Vec::with_capacity(transactions.len()),
         };
-        if let Some(workers) = workers {
-            self.admit_in_parallel(index, transactions, accounts, rules, workers, &mut result);
-        }
-        for tx in &transactions[result.tx_results.len()..] {
+        for tx in transactions {
             let verdict =
                 self.admit_transaction(index, tx, accounts[&tx.signer()], rules, &mut result);
             result.tx_results.push(verdict);
@@ -215,7 +210,7 @@ impl TransactionPool {
         Ok(admission_id)
     }
 
-    pub(super) fn check_not_pooled(&self, tx: &Transaction) -> Result<(), PoolError> {
+    fn check_not_pooled(&self, tx: &Transaction) -> Result<(), PoolError> {
         if self.ids_by_hash.contains_key(tx.tx_hash()) {
             Err(PoolError::AlreadyKnown)
         } else {
@@ -224,7 +219,7 @@ impl TransactionPool {
     }
 
     /// Checks that the pool has room for a transaction of this length.
-    pub(super) fn check_capacity(&self, bytes: usize) -> Result<(), PoolError> {
+    fn check_capacity(&self, bytes: usize) -> Result<(), PoolError> {
         let full = self.records.len() >= self.capacity.count
             || self.size_bytes + bytes > self.capacity.bytes;
         if full { Err(PoolError::PoolFull) } else { Ok(()) }
@@ -244,7 +239,7 @@ const fn may_refuse_known_transaction(error: &PoolError) -> bool {
 }
 
 /// Checks a transaction against its sender's account and other pooled transactions.
-pub(super) fn check_sender(
+fn check_sender(
     tx: &Transaction,
     account: Account,
     pooled: Option<&SenderQueue>,

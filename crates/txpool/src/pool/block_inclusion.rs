@@ -1,13 +1,10 @@
 //! Removal of transactions from the pool when a block is applied.
 
-use super::{
-    PoolRemovalReason, PoolTaskRunner, SenderQueueEdit, TransactionPool,
-    sender_partitions::SenderQueuePartition,
-};
+use super::{PoolRemovalReason, SenderQueueEdit, TransactionPool};
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, map::AddressMap};
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, BlockLogEntry, ClusterVersion, PoolAdmissionId, StateDiff,
+    Account, AccountChange, BlockLogEntry, ClusterVersion, PoolAdmissionId, StateDiff,
     StoredPoolChange, Transaction, without_blob_sidecar,
 };
 
@@ -55,7 +52,7 @@ impl TransactionPool {
         entry: &BlockLogEntry,
     ) -> Result<PoolBlockInclusionResult, BlockInclusionError> {
         self.check_block(entry, ClusterVersion::LATEST)?;
-        Ok(self.include_checked_block(index, entry, None))
+        Ok(self.include_checked_block(index, entry))
     }
 
     /// Returns the error that [`Self::include_block`] would fail with, without changing anything.
@@ -88,8 +85,7 @@ impl TransactionPool {
         })
     }
 
-    /// Like [`Self::include_block`] for a block that has passed [`Self::check_block`], and
-    /// optionally on several threads.
+    /// Like [`Self::include_block`] for a block that has passed [`Self::check_block`].
     ///
     /// # Panics
     /// If the pool does not hold one of the block's transactions.
@@ -97,7 +93,6 @@ impl TransactionPool {
         &mut self,
         index: u64,
         entry: &BlockLogEntry,
-        workers: Option<&dyn PoolTaskRunner>,
     ) -> PoolBlockInclusionResult {
         let ids = &entry.transactions;
         let mut transactions: Vec<Transaction> = Vec::with_capacity(ids.len());
@@ -135,7 +130,7 @@ impl TransactionPool {
                 &mut pool_changes,
             );
         }
-        self.update_senders(index, &entry.diff, workers, &mut pool_changes);
+        self.update_senders(index, &entry.diff, &mut pool_changes);
         self.prune_retired(entry.pool_log_index, &mut pool_changes);
         PoolBlockInclusionResult { transactions, pool_changes }
     }
@@ -145,7 +140,6 @@ impl TransactionPool {
         &mut self,
         index: u64,
         diff: &StateDiff,
-        workers: Option<&dyn PoolTaskRunner>,
         changes: &mut Vec<StoredPoolChange>,
     ) {
         let accounts = &diff.accounts;
@@ -154,20 +148,20 @@ impl TransactionPool {
         if accounts.len() >= INDEX_REBUILD_ACCOUNT_COUNT_MIN.max(self.senders.len() / 2) {
             self.selection_index.take();
         }
-        let mut edits = workers.map(|workers| {
-            let addresses = accounts.iter().map(|diff| diff.address);
-            let edit = |partition: &mut SenderQueuePartition, position: usize| {
-                update_sender_queue(partition, &accounts[position])
+
+        for diff in accounts {
+            let account = match diff.change {
+                AccountChange::Unchanged => continue,
+                AccountChange::Deleted => Account::default(),
+                AccountChange::Set(account) => account,
             };
-            self.senders.edit_in_parallel(workers, addresses, edit)
-        });
-        for (position, diff) in accounts.iter().enumerate() {
-            let edit = match &mut edits {
-                Some(edits) => edits[position].take(),
-                None => update_sender_queue(self.senders.partition_mut(&diff.address), diff),
-            };
-            if let Some((edit, nonce)) = edit {
-                self.update_records(index, diff.address, nonce, &edit, changes);
+            let edit = SenderQueueEdit::apply(&mut self.senders, diff.address, |sender| {
+                let mut removed = sender.set_state_nonce(account.nonce);
+                removed.extend(sender.remove_unaffordable(account.balance));
+                removed
+            });
+            if let Some(edit) = edit {
+                self.update_records(index, diff.address, account.nonce, &edit, changes);
             }
         }
     }
@@ -232,23 +226,4 @@ fn destroyed_accounts(diff: &StateDiff) -> AddressMap<u64> {
         _ => None,
     });
     destroyed.collect()
-}
-
-/// Removes a changed account's pooled transactions whose nonces are used, or that it can no longer
-/// pay for. Returns the edit and the account's nonce.
-fn update_sender_queue(
-    partition: &mut SenderQueuePartition,
-    diff: &AccountDiff,
-) -> Option<(SenderQueueEdit, u64)> {
-    let account = match diff.change {
-        AccountChange::Unchanged => return None,
-        AccountChange::Deleted => Account::default(),
-        AccountChange::Set(account) => account,
-    };
-    let edit = SenderQueueEdit::apply(partition, diff.address, |sender| {
-        let mut removed = sender.set_state_nonce(account.nonce);
-        removed.extend(sender.remove_unaffordable(account.balance));
-        removed
-    });
-    Some((edit?, account.nonce))
 }

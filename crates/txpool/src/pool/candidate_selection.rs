@@ -2,7 +2,6 @@
 
 use super::{
     TransactionPool,
-    sender_partitions::SenderQueues,
     sender_queue::{SenderQueue, SenderQueueEntry, SenderQueueHead, SenderQueueSummary},
 };
 use crate::TxAdmissionRules;
@@ -39,7 +38,7 @@ pub(super) struct ExecutableTxIndex {
 }
 
 impl ExecutableTxIndex {
-    fn new(senders: &SenderQueues) -> Self {
+    fn new(senders: &AddressMap<SenderQueue>) -> Self {
         let heads = senders.iter().filter_map(|(address, it)| Some((*address, it.summary().head?)));
         let heads: Vec<_> = heads.collect();
         Self {

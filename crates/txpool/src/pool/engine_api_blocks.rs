@@ -10,7 +10,7 @@ impl TransactionPool {
     /// by `diff`. Removes the included transactions and those that became invalid.
     pub fn apply_state_diff(&mut self, index: u64, diff: &StateDiff) -> Vec<StoredPoolChange> {
         let mut changes = Vec::new();
-        self.update_senders(index, diff, None, &mut changes);
+        self.update_senders(index, diff, &mut changes);
         // Payloads do not refer to transactions by admission id, so retired records are no longer
         // needed.
         self.prune_retired(index, &mut changes);

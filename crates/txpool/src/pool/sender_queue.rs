@@ -132,13 +132,6 @@ impl SenderQueue {
         self.entries.get(self.position(nonce)).filter(|entry| entry.nonce == nonce)
     }
 
-    /// Returns whether a transaction with this nonce would neither replace another nor make another
-    /// executable.
-    pub(super) fn affects_no_other_transaction(&self, nonce: u64) -> bool {
-        let closes_gap = nonce == self.next_nonce && self.get(nonce.saturating_add(1)).is_some();
-        nonce >= self.next_nonce && self.get(nonce).is_none() && !closes_gap
-    }
-
     pub(super) fn summary(&self) -> SenderQueueSummary {
         let head = self.get(self.state_nonce);
         let head = head.map(|&SenderQueueEntry { id, selection_position, fee_cap, .. }| {

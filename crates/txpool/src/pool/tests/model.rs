@@ -1,5 +1,4 @@
-//! Random histories of a pool with blocks in flight. The leader applies entries serially, and the
-//! follower in parallel.
+//! Random histories of a pool with blocks in flight. A leader and a follower apply the same entries.
 
 use super::*;
 use proptest::prelude::*;
@@ -33,16 +32,6 @@ fn step() -> impl Strategy<Value = PoolTestStep> {
             |(sender, worth, extra_nonces)| PoolTestStep::Apply { sender, worth, extra_nonces }
         ),
     ]
-}
-
-/// Runs tasks in reverse order. They share no mutable data, so threads could only change their
-/// order.
-struct ReverseOrderRunner;
-
-impl PoolTaskRunner for ReverseOrderRunner {
-    fn run(&self, tasks: Vec<PoolUpdateTask<'_>>) {
-        tasks.into_iter().rev().for_each(|task| task());
-    }
 }
 
 struct ProposedBlock {
@@ -98,14 +87,7 @@ impl ReplicatedPoolModel {
         rules.cluster_version = self.leader.version;
         let index = self.leader.index;
         let batch = TxAdmissionBatch { transactions };
-        let parallel = self.follower.admit_with_accounts(
-            index,
-            &batch,
-            &accounts,
-            &rules,
-            Some(&ReverseOrderRunner),
-        );
-        assert_eq!(parallel, admitted);
+        assert_eq!(self.follower.admit_with_accounts(index, &batch, &accounts, &rules), admitted);
     }
 
     fn make_room(&mut self, count: usize, gapped: usize) {
@@ -192,10 +174,7 @@ impl ReplicatedPoolModel {
         let included = self.leader.include(&entry).expect("what is on its way can be resolved");
         let index = self.leader.index;
         self.requested.retain(|hash| included.transactions.iter().all(|tx| tx.tx_hash() != hash));
-        assert_eq!(
-            self.follower.include_checked_block(index, &entry, Some(&ReverseOrderRunner)),
-            included
-        );
+        assert_eq!(self.follower.include_checked_block(index, &entry), included);
     }
 
     fn check(&self) {
@@ -254,26 +233,19 @@ impl ReplicatedPoolModel {
 }
 
 #[test]
-fn parallel_pool_insertion_matches_serial_and_mining_clears_the_cached_tx_selection() {
+fn selection_index_is_built_on_demand_and_dropped_by_a_large_block() {
     let mut fixture = PoolFixture::new(&(0..100).map(|s| (s, LARGE_BALANCE)).collect::<Vec<_>>());
     let transactions: Vec<_> =
         (0..200).map(|n| unsigned_value_transfer(n % 100, n / 100, 10)).collect();
-    let accounts = fixture.accounts.clone().into_iter().collect();
-    let mut pool = TransactionPool::new();
-    let mut result =
-        PoolAdmissionResult { tx_results: vec![], changes: vec![], promoted_transactions: vec![] };
-    pool.admit_in_parallel(1, &transactions, &accounts, &rules(), &ReverseOrderRunner, &mut result);
-    assert_eq!(result, fixture.apply(&transactions));
-    assert!(pool.has_executable(10) && pool.selection_index.get().is_none());
+    fixture.apply(&transactions);
+    assert!(fixture.pool.has_executable(10));
+    assert!(fixture.pool.selection_index.get().is_none());
 
-    assert_eq!(ids_of(&pool.block_candidates(10, 2, u64::MAX)), [0, 1]);
+    assert_eq!(ids_of(&fixture.pool.block_candidates(10, 2, u64::MAX)), [0, 1]);
     let entry = fixture.entry(&(0..100).collect::<Vec<_>>(), &[], &[]);
-    assert_eq!(
-        Ok(pool.include_checked_block(2, &entry, Some(&ReverseOrderRunner))),
-        fixture.include(&entry)
-    );
-    assert!(pool.selection_index.get().is_none());
-    assert_eq!(ids_of(&pool.block_candidates(10, 2, u64::MAX)), [100, 101]);
+    fixture.include(&entry).unwrap();
+    assert!(fixture.pool.selection_index.get().is_none());
+    assert_eq!(ids_of(&fixture.pool.block_candidates(10, 2, u64::MAX)), [100, 101]);
 }
 
 #[test]
