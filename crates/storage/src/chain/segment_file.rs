@@ -362,9 +362,21 @@ impl SegmentFile {
         frame: &SegmentZstdFrame,
         dictionary: &[u8],
     ) -> Result<Bytes, StorageError> {
+        self.decompress_frame(frame, &mut self.decompressor(dictionary)?)
+    }
+
+    fn decompressor(&self, dictionary: &[u8]) -> Result<Decompressor<'static>, StorageError> {
+        Decompressor::with_dictionary(dictionary)
+            .map_err(|error| self.file.corruption_error(error.to_string()))
+    }
+
+    fn decompress_frame(
+        &self,
+        frame: &SegmentZstdFrame,
+        decompressor: &mut Decompressor<'_>,
+    ) -> Result<Bytes, StorageError> {
         let stored = self.file.read_verified(frame.offset, frame.stored_bytes)?;
-        let content = Decompressor::with_dictionary(dictionary)
-            .and_then(|mut decompressor| decompressor.decompress(&stored, frame.plain_bytes));
+        let content = decompressor.decompress(&stored, frame.plain_bytes);
         content.map(Bytes::from).map_err(|error| self.file.corruption_error(error.to_string()))
     }
 
@@ -385,7 +397,9 @@ impl SegmentFile {
 
     /// Restores the body and the receipts of a block from its slices.
     fn join_slices(&self, stored: &StoredBlockSliceDirectory) -> Result<[Bytes; 2], StorageError> {
-        let slices = stored.frames.iter().map(|frame| self.read_frame(frame, &stored.dictionary));
+        let mut decompressor = self.decompressor(&stored.dictionary)?;
+        let slices =
+            stored.frames.iter().map(|frame| self.decompress_frame(frame, &mut decompressor));
         Ok(stored.outline.join_slices(&slices.collect::<Result<Vec<_>, _>>()?))
     }
 }
