@@ -25,8 +25,9 @@
 //! [`WORK_UNIT_HEDGE_DELAY_US_MAX`](limits::WORK_UNIT_HEDGE_DELAY_US_MAX) +
 //! [`WORK_UNIT_ESTIMATE_US_MAX`](limits::WORK_UNIT_ESTIMATE_US_MAX) +
 //! [`WORK_UNIT_PARENT_BLOCK_TIMEOUT_MS`](limits::WORK_UNIT_PARENT_BLOCK_TIMEOUT_MS) after this node
-//! has finished its own shares, provided that the timer fires on time.
+//! has run its last share and its reserved time is over, provided that the timer fires on time.
 
+mod arrival_rate;
 pub(crate) mod block_execution;
 mod cost_correction;
 mod job_state;
@@ -46,6 +47,7 @@ use crate::{
     },
 };
 use alloy_primitives::{B256, Bytes};
+use arrival_rate::ArrivalRate;
 use block_execution::DistributedBlock;
 use blockraft_primitives::{NodeId, limits};
 use cost_correction::CostCorrection;
@@ -240,6 +242,7 @@ pub struct ExecutionJobTracker {
     closed_jobs: VecDeque<DistributedExecutionJob>,
     next_job: u64,
     correction: CostCorrection,
+    arrival_rate: ArrivalRate,
     /// Height of the last block that this node has applied.
     applied_height: u64,
     /// Mean time that distributed execution waited for this node to apply the block's parent, in
@@ -280,6 +283,7 @@ impl ExecutionJobTracker {
             closed_jobs: VecDeque::new(),
             next_job: 0,
             correction: CostCorrection::default(),
+            arrival_rate: ArrivalRate::default(),
             applied_height: 0,
             parent_wait_us: 0,
             mismatch_evidence: VecDeque::new(),
@@ -317,7 +321,7 @@ impl ExecutionJobTracker {
             ExecutionJobEvent::WorkUnitLost { to, unit } => {
                 self.on_work_unit_lost(now, to, &unit, &mut commands)
             }
-            ExecutionJobEvent::Timer => self.reassign_late_shares(now, &mut commands),
+            ExecutionJobEvent::Timer => self.on_timer(now, &mut commands),
         }
         commands
     }
@@ -430,19 +434,21 @@ impl ExecutionJobTracker {
 
     /// Starts the distributed execution of a block that was split into shares of transactions. Each
     /// share comes with its planned member and its predicted cost on this node in microseconds; at
-    /// least one share, possibly empty, is for this node. The caller then calls
-    /// [`Self::close_or_set_timer`].
+    /// least one share, possibly empty, is for this node, which needs `reserved_us` for arriving
+    /// transactions. The caller then calls [`Self::close_or_set_timer`].
     fn start_job(
         &mut self,
         now: MonotonicMicros,
         target: ExecutionJobBlock,
         block: DistributedBlock,
         shares: impl Iterator<Item = (NodeId, Vec<usize>, u64)>,
+        reserved_us: u64,
         commands: &mut Vec<ExecutionJobCommand>,
     ) {
         let (id, fence) = self.allocate_job_id(target);
         self.correction.start_job(id);
         let mut open = DistributedExecutionJob::new(id, fence, block);
+        open.reserve_time(reserved_us);
         if self.lacks_parent(target.height) {
             open.wait_for_parent(now);
         }

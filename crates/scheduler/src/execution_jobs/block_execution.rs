@@ -13,7 +13,7 @@ use super::{
 use crate::{
     account_partitions::PartitionOwnerMap,
     execution_plan::{
-        AssignedTxSubset, AvailableExecutorNode, BlockExecutionFeedback,
+        AvailableExecutorNode, BlockExecutionFeedback, DistributedExecutionPlan,
         ExecutionDistributionPolicy, ExecutionPlannerOptions, LocalExecutionPlan,
         LocalExecutionReason, TxConflictGroupSummary, TxPlacementMode,
     },
@@ -60,6 +60,8 @@ pub struct PoolBlockBuildParams {
     pub gas_limit: u64,
     /// Index of a Raft log entry after which every member's pool holds the transactions to execute.
     pub pool_log_index: u64,
+    /// The id that the pool gives to its next transaction. Its growth shows the leader's load.
+    pub next_admission_id: PoolAdmissionId,
     /// The pool sequence numbers of the block's transactions.
     pub admission_ids: Vec<PoolAdmissionId>,
     /// In a second round, the encoded slots that each transaction is predicted to read; otherwise
@@ -156,8 +158,8 @@ impl ExecutionJobTracker {
         let is_by_partition = self.assigns_by_partition(&work);
         let target = work.target();
 
-        let shares = match self.plan_shares(&work) {
-            Ok(shares) => shares,
+        let plan = match self.plan_shares(now, &work) {
+            Ok(plan) => plan,
             Err(reason) => {
                 let may_probe = match reason {
                     LocalExecutionReason::NoSpeedup
@@ -180,7 +182,7 @@ impl ExecutionJobTracker {
 
         self.counters.count_decision("distributed");
         let probe = work.to_probe();
-        self.start_shares(now, work, shares, &mut commands);
+        self.start_shares(now, work, plan, &mut commands);
         self.send_probes(now, target, probe, &mut commands);
         self.close_or_set_timer(&mut commands);
         commands
@@ -204,14 +206,14 @@ impl ExecutionJobTracker {
         self.close_job(&mut commands);
 
         let workers = self.available_workers(work.term(), work.height);
-        let shares = workers.and_then(|workers| {
-            let shares = self.planner.plan_second_round(&work.transactions, &workers, self.threads);
-            shares.ok_or(LocalExecutionReason::NoSpeedup)
+        let plan = workers.and_then(|workers| {
+            let plan = self.planner.plan_second_round(&work.transactions, &workers, self.threads);
+            plan.ok_or(LocalExecutionReason::NoSpeedup)
         });
 
-        match shares {
-            Ok(shares) => {
-                self.start_shares(now, work, shares, &mut commands);
+        match plan {
+            Ok(plan) => {
+                self.start_shares(now, work, plan, &mut commands);
                 self.close_or_set_timer(&mut commands);
             }
             Err(reason) => commands.push(ExecutionJobCommand::ExecuteLocally { reason }),
@@ -224,9 +226,10 @@ impl ExecutionJobTracker {
         &mut self,
         now: MonotonicMicros,
         work: BlockToExecute,
-        shares: Vec<AssignedTxSubset>,
+        plan: DistributedExecutionPlan,
         commands: &mut Vec<ExecutionJobCommand>,
     ) {
+        let DistributedExecutionPlan { tx_assignments: shares, reserved_ns, .. } = plan;
         // This node always gets a share, which may be empty because it has other duties.
         let has_local_share = shares.iter().any(|share| share.node == self.node);
         let empty = (!has_local_share).then(|| (self.node, Vec::new(), 0));
@@ -234,7 +237,7 @@ impl ExecutionJobTracker {
 
         let target = work.target();
         let block = DistributedBlock { source: work.source, transactions: work.transactions };
-        self.start_job(now, target, block, shares.chain(empty), commands);
+        self.start_job(now, target, block, shares.chain(empty), reserved_ns / 1000, commands);
     }
 
     /// Returns whether the committer must record the writes of the block that was just distributed.
@@ -286,9 +289,17 @@ impl ExecutionJobTracker {
     /// or has an outstanding work unit of an earlier block, owns no partitions.
     fn plan_shares(
         &mut self,
+        now: MonotonicMicros,
         work: &BlockToExecute,
-    ) -> Result<Vec<AssignedTxSubset>, LocalExecutionReason> {
+    ) -> Result<DistributedExecutionPlan, LocalExecutionReason> {
         self.groups.clear();
+        let arrivals_per_second = match &work.source {
+            ExecutionJobBlockSource::Pool(block) => {
+                self.arrival_rate.measure(now, block.next_admission_id)
+            }
+            ExecutionJobBlockSource::Payload(_) => 0,
+        };
+
         let is_by_partition = self.assigns_by_partition(work);
         let mut workers = match self.available_workers(work.term(), work.height) {
             Err(LocalExecutionReason::NoPeerAvailable) if is_by_partition => {
@@ -322,9 +333,10 @@ impl ExecutionJobTracker {
             workers: &workers,
             threads: self.threads,
             tx_placement,
+            arrivals_per_second,
         };
-        let plan = self.planner.plan(&work.transactions, options)?;
-        self.groups = plan.conflict_group_by_tx;
+        let mut plan = self.planner.plan(&work.transactions, options)?;
+        self.groups = std::mem::take(&mut plan.conflict_group_by_tx);
         if plan.tx_assignments.iter().all(|share| share.node == self.node) {
             return Err(if is_by_partition {
                 LocalExecutionReason::AllPartitionsLocal
@@ -333,7 +345,7 @@ impl ExecutionJobTracker {
             });
         }
 
-        Ok(plan.tx_assignments)
+        Ok(plan)
     }
 }
 

@@ -36,6 +36,17 @@ pub(super) struct DistributedExecutionJob {
     /// Whether this node has finished executing its own shares of the block's transactions. Until
     /// then it could not take over a late one.
     is_node_idle: bool,
+    reserved_time: ReservedTime,
+}
+
+/// The time that the plan leaves this node for arriving transactions. Until it is over, this node
+/// takes over no share of another member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ReservedTime {
+    /// It begins when this node has run its own shares, and lasts for these microseconds.
+    Pending(u64),
+    RunningUntil(MonotonicMicros),
+    Over,
 }
 
 /// One share of a block's transactions, with the attempts to execute it on cluster members.
@@ -120,6 +131,7 @@ impl DistributedExecutionJob {
             shares: Vec::new(),
             parent_wait_started_at: None,
             is_node_idle: false,
+            reserved_time: ReservedTime::Over,
         }
     }
 
@@ -139,6 +151,34 @@ impl DistributedExecutionJob {
     /// fencing token.
     pub(super) fn contains(&self, unit: &WorkUnitId) -> bool {
         unit.job == self.id && unit.fence == self.fence
+    }
+
+    /// Reserves `micros` for arriving transactions, but no more than a member has for a share.
+    pub(super) fn reserve_time(&mut self, micros: u64) {
+        self.reserved_time = match micros.min(WORK_UNIT_ESTIMATE_US_MAX) {
+            0 => ReservedTime::Over,
+            micros => ReservedTime::Pending(micros),
+        };
+    }
+
+    /// Begins the reserved time if this node has run its own shares, and ends it once it has passed
+    /// or no share is waiting.
+    pub(super) fn update_reserved_time(&mut self, node: NodeId, now: MonotonicMicros) {
+        let has_own_work =
+            self.running_local_count() > 0 || self.next_share_for(node, false).is_some();
+        self.reserved_time = match self.reserved_time {
+            _ if self.next_share_for(node, true).is_none() => ReservedTime::Over,
+            ReservedTime::Pending(micros) if !has_own_work => {
+                ReservedTime::RunningUntil(now.add_micros(micros))
+            }
+            ReservedTime::RunningUntil(end) if end <= now => ReservedTime::Over,
+            unchanged => unchanged,
+        };
+    }
+
+    /// Returns whether this node leaves the waiting shares of other members to them.
+    pub(super) fn has_reserved_time(&self) -> bool {
+        self.reserved_time != ReservedTime::Over
     }
 
     /// Notes that the block's parent is not applied here yet.
@@ -379,9 +419,14 @@ impl DistributedExecutionJob {
         }
     }
 
-    /// Returns the next time at which a member is late.
+    /// Returns the next time at which a member is late, or this node's reserved time ends.
     pub(super) fn next_deadline(&self) -> Option<MonotonicMicros> {
-        self.pending_shares().map(|(_, attempt)| self.deadline(attempt)).min()
+        let reserved_until = match self.reserved_time {
+            ReservedTime::RunningUntil(end) => Some(end),
+            ReservedTime::Pending(_) | ReservedTime::Over => None,
+        };
+        let deadlines = self.pending_shares().map(|(_, attempt)| self.deadline(attempt));
+        deadlines.chain(reserved_until).min()
     }
 
     /// Returns the shares of the block whose remote results are awaited, each with its latest

@@ -3,6 +3,9 @@
 //! A member has a few shares in flight and receives another for each result; this node takes them
 //! one at a time. A fast member therefore does more, regardless of the plan, while a late or
 //! stopped member holds few shares and gets no more until it responds.
+//!
+//! Only the leader can admit transactions. After its own shares, it therefore leaves the others to
+//! its followers for the time that the plan has reserved for that.
 
 use super::{ExecutionJobCommand, ExecutionJobId, ExecutionJobTracker, MonotonicMicros};
 use crate::remote_work_unit::WorkUnitId;
@@ -47,6 +50,7 @@ impl ExecutionJobTracker {
         let Some(open) = &mut self.open_job else { return };
         open.on_member_free(member, now);
         self.assign_shares(now, member, true, commands);
+        self.continue_after_reserved_time(now, commands);
         self.close_or_set_timer(commands);
     }
 
@@ -54,16 +58,15 @@ impl ExecutionJobTracker {
     /// concurrently.
     pub(super) fn start_local_shares(&mut self, commands: &mut Vec<ExecutionJobCommand>) {
         let Some(open) = &mut self.open_job else { return };
+        let may_steal = !open.has_reserved_time();
         while open.running_local_count() < self.concurrent_shares {
-            let Some(share) = open.next_share_for(self.node, true) else { return };
+            let Some(share) = open.next_share_for(self.node, may_steal) else { return };
             let indices = open.start_local_share(share);
             commands.push(ExecutionJobCommand::RunLocalShare { job: open.id(), share, indices });
         }
     }
 
-    /// Starts executing this node's next share of the block after one has finished. If none is
-    /// left, remote work units may time out from now on, but not before this node could have
-    /// executed the missing shares itself, at its measured speed.
+    /// Starts executing this node's next share of the block after one has finished.
     pub(super) fn on_local_share_done(
         &mut self,
         now: MonotonicMicros,
@@ -81,11 +84,23 @@ impl ExecutionJobTracker {
         if self.open_job.as_ref().is_none_or(|open| open.id() != job) {
             return;
         }
+        self.continue_locally(now, commands);
+        self.close_or_set_timer(commands);
+    }
+
+    /// Starts this node's next shares. If none is left, remote work units may time out from now on,
+    /// but not before this node could have executed the missing shares, at its measured speed.
+    fn continue_locally(&mut self, now: MonotonicMicros, commands: &mut Vec<ExecutionJobCommand>) {
+        let Some(open) = &mut self.open_job else { return };
+        open.update_reserved_time(self.node, now);
         self.start_local_shares(commands);
 
         let correction = &self.correction;
         let workers = &self.workers;
-        if let Some(open) = self.open_job.as_mut().filter(|open| open.running_local_count() == 0) {
+        if let Some(open) = &mut self.open_job
+            && open.running_local_count() == 0
+            && !open.has_reserved_time()
+        {
             let slots = self.concurrent_shares as u64;
             open.on_node_idle(
                 now,
@@ -93,21 +108,32 @@ impl ExecutionJobTracker {
                 |cost_us| correction.corrected_cost_us(cost_us) / slots,
             );
         }
-        self.close_or_set_timer(commands);
     }
 
-    /// Reassigns the transactions of members that have missed their execution deadline, when the
-    /// timer fires.
-    pub(super) fn reassign_late_shares(
+    /// Ends this node's reserved time if it has passed, and reassigns the shares of members that
+    /// have missed their deadlines.
+    pub(super) fn on_timer(
         &mut self,
         now: MonotonicMicros,
         commands: &mut Vec<ExecutionJobCommand>,
     ) {
+        self.continue_after_reserved_time(now, commands);
         let Some(open) = &self.open_job else { return };
         for share in open.late_members(now).into_values().flatten() {
             self.reassign_share(now, share, commands);
         }
         self.close_or_set_timer(commands);
+    }
+
+    /// Continues this node's work if its reserved time has just ended.
+    fn continue_after_reserved_time(
+        &mut self,
+        now: MonotonicMicros,
+        commands: &mut Vec<ExecutionJobCommand>,
+    ) {
+        if self.open_job.as_ref().is_some_and(|open| open.has_reserved_time()) {
+            self.continue_locally(now, commands);
+        }
     }
 
     /// Reassigns the transactions of an execution request that was refused or lost.

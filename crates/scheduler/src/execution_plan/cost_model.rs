@@ -153,6 +153,8 @@ pub(super) struct TxCostModel {
     /// The execution time per gas, which predicts the run time of calls that only other members
     /// have executed.
     time_per_gas: TimePerGas,
+    /// The CPU time of this node's runs relative to their elapsed time, in permille.
+    cpu_permille: RunningMean,
     clock: u64,
 }
 
@@ -173,6 +175,11 @@ impl TxCostModel {
         let is_heavy = cpu_ns >= HEAVY_CALL_NS_MIN
             && (kind != TxCostCategory::ValueTransfer || gas > VALUE_TRANSFER_GAS);
         PredictedTxCost { run_ns, stale_ns, is_heavy, gas }
+    }
+
+    /// Returns the time in which one thread of this node gets `cpu_ns` of CPU time.
+    pub(super) fn wall_ns(&self, cpu_ns: u64) -> u64 {
+        (cpu_ns * 1000).checked_div(self.cpu_permille.value).unwrap_or(cpu_ns)
     }
 
     /// Estimates from a sample the total run time of a block's expensive contract calls, in
@@ -252,6 +259,7 @@ impl TxCostModel {
         }
         let actual_ns = u128::from(time.wall_ns.min(TX_COST_NS_MAX));
         let cpu_permille = u128::from(time.cpu_permille.clamp(CPU_PERMILLE_MIN, 1000));
+        self.cpu_permille.add(cpu_permille);
         let actual_calls_ns = actual_ns * calls_ns / all_ns;
         // A kind that is rare among many transactions has almost no part in the sum.
         let step = (transactions.clone().count() / CALIBRATION_SAMPLE_TX_COUNT).max(1);
