@@ -29,6 +29,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests write their own files"))]
 
 mod chain;
+mod cold_state;
 mod damage;
 mod datadir;
 mod error;
@@ -48,6 +49,7 @@ pub use chain::maintenance::SegmentSealPolicy;
 pub use chain::partial_block_read::{IncludedTransaction, PartialBlock, TransactionSelector};
 pub use chain::repair::{BlockRecordFetcher, BlockScrubCursor};
 pub use chain::size_bounded_cache::BoundedCache;
+pub use cold_state::is_state_cold;
 pub use damage::DataCorruptionReport;
 pub use datadir::disk_space::{DiskSpace, disk_space};
 pub use datadir::durable_write::{
@@ -74,7 +76,7 @@ pub use store::fork_base::StoredForkBaseValues;
 pub use store::generation_retirement::{list_retired_generations, remove_retired_generation};
 pub use store::head_change_lock::HeadChangeGuard;
 pub use store::maintenance::{MaintenanceStore, MdbxEnvironmentSize};
-pub use store::read_ahead::{StateKey, state_page_read_count};
+pub use store::read_ahead::StateKey;
 pub use store::staging_datadir::StagingDataDir;
 pub use store::state_view::StateView;
 pub use store::trie_store::{TrieStore, TrieTableLock};

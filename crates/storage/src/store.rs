@@ -357,6 +357,11 @@ impl Store {
         self.database().persist_blocks()
     }
 
+    /// Blocks until a running call of [`Self::persist`] or [`Self::persist_blocks`] has ended.
+    pub fn wait_for_running_write(&self) {
+        drop(self.database().write_lock.lock());
+    }
+
     /// Returns the last applied position that is synced to disk. The Raft log may be purged up to
     /// it.
     pub fn persisted_position(&self) -> AppliedLogPosition {

@@ -1,11 +1,9 @@
 //! The write-behind thread, which persists applied blocks in batches, with one MDBX transaction per
 //! shard.
 
+use super::backlog_limit::PersistBacklogLimit;
 use crate::{clock::Stopwatch, error::ChainError, threads::lazy_thread_pool::start_thread_pool};
-use blockraft_primitives::limits::{
-    UNPERSISTED_BLOCK_COUNT_MAX, UNPERSISTED_BYTES_MAX, UNPERSISTED_STATE_KEY_COUNT_MAX,
-};
-use blockraft_storage::{PersistBacklog, ResourceBudget, Store, state_page_read_count};
+use blockraft_storage::Store;
 use parking_lot::{Condvar, Mutex};
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -20,21 +18,6 @@ const PERSIST_INTERVAL: Duration = Duration::from_millis(500);
 const BATCH_TIME_FACTOR: u32 = 10;
 /// The longest time for which blocks accumulate under load before they are written.
 const BATCH_TIME_MAX: Duration = Duration::from_secs(4);
-/// Bytes of the trie's memory limit per pending changed key. A pending key takes about 1 KiB with
-/// its transaction, so together they may use an additional fifth of that limit.
-const TRIE_BYTES_PER_PENDING_KEY: usize = 5 << 10;
-/// Number of changed keys that may accumulate regardless of the memory limit.
-const BATCH_KEY_COUNT_MIN: usize = 50_000;
-/// The trie's memory limit divided by this is the limit on the memory of unpersisted changes.
-const BACKLOG_MEMORY_DIVISOR: usize = 2;
-/// The memory that unpersisted changes may use regardless of the trie's limit.
-const BACKLOG_BYTES_MIN: usize = 128 << 20;
-/// Bytes of the memory budget per unpersisted key while the state is cold. The pages that execution
-/// has read must still be cached when they are written. Otherwise the write slows down, and the
-/// growing backlog takes yet more memory from the cache.
-const MEMORY_BYTES_PER_COLD_KEY: u64 = 48 << 10;
-/// The state is cold if a page is read from disk for fewer changed keys than this.
-const COLD_KEYS_PER_PAGE_MAX: u64 = 4;
 /// Number of persister rounds without a block after which pool changes are persisted anyway. Until
 /// then the next block would usually delete them again, and the log holds them.
 const ROUNDS_WITHOUT_BLOCK_MAX: u32 = 10;
@@ -53,8 +36,7 @@ const SHARD_WRITER_COUNT_MAX: usize = 4;
 /// backlog is too large.
 #[derive(Debug)]
 pub struct PersistenceService {
-    trie_memory_bytes: usize,
-    backlog_limit: Mutex<PersistBacklogLimit>,
+    backlog_limit: PersistBacklogLimit,
     requests: Mutex<PersistenceRequests>,
     /// Wakes the thread that writes applied blocks to disk.
     request_signal: Condvar,
@@ -63,90 +45,39 @@ pub struct PersistenceService {
     is_disk_full: AtomicBool,
 }
 
-/// The limit on applied but unpersisted changes: in blocks, in keys, and in bytes of memory.
-#[derive(Clone, Copy, Debug)]
-pub struct PersistBacklogLimit {
-    key_count_max: usize,
-    bytes_max: usize,
-}
-
-impl PersistBacklogLimit {
-    /// Derives the limit from that of the trie's memory.
-    pub fn new(trie_memory_bytes: usize) -> Self {
-        let bytes = trie_memory_bytes / BACKLOG_MEMORY_DIVISOR;
-        Self {
-            key_count_max: UNPERSISTED_STATE_KEY_COUNT_MAX,
-            bytes_max: bytes.clamp(BACKLOG_BYTES_MIN, UNPERSISTED_BYTES_MAX),
-        }
-    }
-
-    /// Adapts the limit to the keys of the last write, and the pages read since the one before.
-    fn record_write(&mut self, key_count: usize, page_count: u64, memory_bytes: u64) {
-        let is_cold = page_count * COLD_KEYS_PER_PAGE_MAX > key_count as u64;
-        self.key_count_max = if is_cold {
-            ((memory_bytes / MEMORY_BYTES_PER_COLD_KEY) as usize)
-                .clamp(1, UNPERSISTED_STATE_KEY_COUNT_MAX)
-        } else {
-            UNPERSISTED_STATE_KEY_COUNT_MAX
-        };
-    }
-
-    /// Returns whether the backlog is small enough to apply another entry.
-    pub fn has_capacity(self, backlog: PersistBacklog) -> bool {
-        backlog.block_count < UNPERSISTED_BLOCK_COUNT_MAX
-            && backlog.key_count < self.key_count_max
-            && backlog.memory_bytes < self.bytes_max
-    }
-
-    /// Returns whether a write should begin now, so that applying can continue while it runs.
-    pub(crate) fn is_half_full(self, backlog: PersistBacklog) -> bool {
-        backlog.block_count > UNPERSISTED_BLOCK_COUNT_MAX / 2
-            || backlog.key_count > self.key_count_max / 2
-            || backlog.memory_bytes > self.bytes_max / 2
-    }
-}
-
 /// Pending requests to the persister thread.
 #[derive(Debug, Default)]
 struct PersistenceRequests {
-    persist_now: bool,
+    check_backlog: bool,
     stop: bool,
 }
 
 /// Decides whether a write to disk is postponed under load, so that it covers more blocks.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct WriteBatchingPolicy {
-    key_count_max: usize,
-    /// How long blocks may accumulate, from the beginning of the last write.
-    batch_duration: Duration,
+    last_write_duration: Duration,
     /// The number of queued blocks when the write was last postponed.
     last_block_count: usize,
+    /// The time from the beginning of the last write until the newest block was found.
+    last_growth_at: Duration,
 }
 
 impl WriteBatchingPolicy {
-    fn new(trie_memory_bytes: usize) -> Self {
-        let keys = trie_memory_bytes / TRIE_BYTES_PER_PENDING_KEY;
-        Self {
-            key_count_max: keys.max(BATCH_KEY_COUNT_MIN),
-            batch_duration: Duration::ZERO,
-            last_block_count: 0,
+    /// Returns whether to postpone the write, because blocks are still arriving. The last write
+    /// began `elapsed` ago.
+    fn should_wait(&mut self, elapsed: Duration, block_count: usize) -> bool {
+        if block_count > std::mem::replace(&mut self.last_block_count, block_count) {
+            self.last_growth_at = elapsed;
         }
+
+        // On a state whose writes are slow, a block can take longer than a round.
+        let is_growing = elapsed.saturating_sub(self.last_growth_at) < self.last_write_duration;
+        let batch_duration = (self.last_write_duration * BATCH_TIME_FACTOR).min(BATCH_TIME_MAX);
+        block_count > 0 && is_growing && elapsed < batch_duration
     }
 
-    /// Returns whether to postpone the write, because the backlog is still growing and within its
-    /// limits. The last write began `elapsed` ago.
-    fn should_wait(
-        &mut self,
-        elapsed: Duration,
-        PersistBacklog { block_count, key_count, .. }: PersistBacklog,
-    ) -> bool {
-        let has_grown = block_count > std::mem::replace(&mut self.last_block_count, block_count);
-        has_grown && elapsed < self.batch_duration && key_count < self.key_count_max
-    }
-
-    fn record_write(&mut self, write_duration: Duration) {
-        self.batch_duration = (write_duration * BATCH_TIME_FACTOR).min(BATCH_TIME_MAX);
-        self.last_block_count = 0;
+    fn record_write(&mut self, last_write_duration: Duration) {
+        *self = Self { last_write_duration, ..Self::default() };
     }
 }
 
@@ -176,8 +107,7 @@ impl PersistenceService {
     /// Creates the service of a node whose trie may use this much memory.
     pub fn new(trie_memory_bytes: usize) -> Self {
         Self {
-            trie_memory_bytes,
-            backlog_limit: Mutex::new(PersistBacklogLimit::new(trie_memory_bytes)),
+            backlog_limit: PersistBacklogLimit::new(trie_memory_bytes),
             requests: Mutex::default(),
             request_signal: Condvar::new(),
             persisted_signal: Condvar::new(),
@@ -186,25 +116,24 @@ impl PersistenceService {
     }
 
     /// Runs the persister until it is stopped, and then persists once more. It writes every half
-    /// second (less often under load or while idle), or on request. A full disk pauses persisting,
-    /// and with it applying, until there is free space.
+    /// second (less often under load or while idle), or when a batch is full. A full disk pauses
+    /// persisting, and with it applying, until there is free space.
     pub fn run(&self, store: &Store) -> Result<(), ChainError> {
         // Use a dedicated pool, so that disk waits never block threads that execute blocks.
         let thread_count = usize::from(store.genesis().options.shards).min(SHARD_WRITER_COUNT_MAX);
         let pool = start_thread_pool("persister", thread_count)?;
         let mut rounds = 0;
         let mut since_last_write = Stopwatch::start();
-        let mut batching = WriteBatchingPolicy::new(self.trie_memory_bytes);
+        let mut batching = WriteBatchingPolicy::default();
         let mut idle = IdleWriteBackoff::default();
-        let mut page_count = state_page_read_count();
         loop {
-            let PersistenceRequests { persist_now, stop: stopping } =
-                self.wait_for_request(PERSIST_INTERVAL);
+            let stopping = self.wait_for_request(PERSIST_INTERVAL);
             let elapsed = since_last_write.elapsed();
             let backlog = store.unpersisted_backlog();
-            if !persist_now
+            let is_batch_full = self.backlog_limit.is_batch_full(backlog);
+            if !is_batch_full
                 && !stopping
-                && (batching.should_wait(elapsed, backlog)
+                && (batching.should_wait(elapsed, backlog.block_count)
                     || idle.should_wait(
                         elapsed,
                         backlog.block_count,
@@ -217,7 +146,7 @@ impl PersistenceService {
             since_last_write = Stopwatch::start();
             let persists_all = stopping
                 || rounds >= ROUNDS_WITHOUT_BLOCK_MAX
-                || (backlog.block_count == 0 && self.backlog_limit().is_half_full(backlog));
+                || (backlog.block_count == 0 && is_batch_full);
             let result = pool
                 .install(|| if persists_all { store.persist() } else { store.persist_blocks() });
 
@@ -237,15 +166,6 @@ impl PersistenceService {
                 Err(error) => return Err(error.into()),
             }
 
-            if backlog.key_count > 0 {
-                let previous_count = std::mem::replace(&mut page_count, state_page_read_count());
-                self.backlog_limit.lock().record_write(
-                    backlog.key_count,
-                    page_count.saturating_sub(previous_count),
-                    ResourceBudget::current().memory_bytes,
-                );
-            }
-
             batching.record_write(since_last_write.elapsed());
             self.set_disk_full(false);
             metrics::gauge!("blockraft_storage_backlog_blocks")
@@ -257,8 +177,8 @@ impl PersistenceService {
         }
     }
 
-    pub(crate) fn backlog_limit(&self) -> PersistBacklogLimit {
-        *self.backlog_limit.lock()
+    pub(crate) const fn backlog_limit(&self) -> PersistBacklogLimit {
+        self.backlog_limit
     }
 
     fn set_disk_full(&self, is_full: bool) {
@@ -271,22 +191,23 @@ impl PersistenceService {
         self.is_disk_full.load(Ordering::Relaxed)
     }
 
-    /// Waits up to `timeout` for a request to persist or stop, and returns the pending requests.
-    fn wait_for_request(&self, timeout: Duration) -> PersistenceRequests {
+    /// Waits up to `timeout` for a request, and returns whether the persister must stop.
+    fn wait_for_request(&self, timeout: Duration) -> bool {
         let mut state = self.requests.lock();
-        if !state.persist_now && !state.stop {
+        if !state.check_backlog && !state.stop {
             self.request_signal.wait_for(&mut state, timeout);
         }
-        PersistenceRequests {
-            persist_now: std::mem::take(&mut state.persist_now),
-            stop: state.stop,
-        }
+        state.check_backlog = false;
+        state.stop
     }
 
-    /// Requests a write of the applied blocks to disk without the usual batching delay.
-    pub(crate) fn persist_soon(&self) {
-        self.requests.lock().persist_now = true;
-        self.request_signal.notify_one();
+    /// Wakes the persister if the backlog fills a batch. The persister checks that again, because
+    /// the backlog includes the batch that it may be writing.
+    pub(crate) fn wake_if_batch_is_full(&self, store: &Store) {
+        if self.backlog_limit.is_batch_full(store.unpersisted_backlog()) {
+            self.requests.lock().check_backlog = true;
+            self.request_signal.notify_one();
+        }
     }
 
     /// Requests a final write, after which the persister exits.
@@ -298,12 +219,12 @@ impl PersistenceService {
 
     /// Blocks while the backlog of applied but unpersisted changes exceeds its limit.
     pub(crate) fn wait_for_backlog_capacity(&self, store: &Store) {
-        while !self.backlog_limit().has_capacity(store.unpersisted_backlog()) {
+        while !self.backlog_limit.has_capacity(store.unpersisted_backlog()) {
             let mut state = self.requests.lock();
             if state.stop {
                 return;
             }
-            state.persist_now = true;
+            state.check_backlog = true;
             self.request_signal.notify_one();
             self.persisted_signal.wait_for(&mut state, PERSIST_INTERVAL);
         }
@@ -314,53 +235,16 @@ impl PersistenceService {
 mod tests {
     use super::*;
 
-    /// Returns the number of rounds until the next write, after one that took `write_ms`. Each
-    /// round adds a block with `keys` keys, up to `block_count` blocks.
-    fn rounds_until_write(trie_mib: usize, write_ms: u64, keys: usize, block_count: usize) -> u32 {
-        let mut batching = WriteBatchingPolicy::new(trie_mib << 20);
+    /// Returns the number of rounds until the next write, after one that took `write_ms`. A block
+    /// arrives every `block_rounds` rounds, up to `block_count` blocks.
+    fn rounds_until_write(write_ms: u64, block_rounds: u32, block_count: u32) -> u32 {
+        let mut batching = WriteBatchingPolicy::default();
         batching.record_write(Duration::from_millis(write_ms));
-        let mut is_written = |round: &u32| {
-            let blocks = block_count.min(*round as usize);
-            !batching.should_wait(
-                PERSIST_INTERVAL * *round,
-                PersistBacklog { block_count: blocks, key_count: blocks * keys, memory_bytes: 0 },
-            )
+        let is_written = |round: &u32| {
+            let blocks = block_count.min(round.div_ceil(block_rounds));
+            !batching.should_wait(PERSIST_INTERVAL * *round, blocks as usize)
         };
-        (1..).find(&mut is_written).unwrap()
-    }
-
-    #[test]
-    fn backlog_is_limited_in_bytes_by_the_memory_of_the_trie() {
-        for (trie_bytes, expected) in
-            [(8 << 20, 128 << 20), (1 << 30, 512 << 20), (usize::MAX, UNPERSISTED_BYTES_MAX)]
-        {
-            let limit = PersistBacklogLimit::new(trie_bytes);
-            let backlog = |memory_bytes| PersistBacklog { memory_bytes, ..Default::default() };
-            assert!(limit.has_capacity(backlog(expected - 1)));
-            assert!(!limit.has_capacity(backlog(expected)));
-            assert!(!limit.is_half_full(backlog(expected / 2)));
-            assert!(limit.is_half_full(backlog(expected / 2 + 1)));
-        }
-    }
-
-    #[test]
-    fn backlog_is_limited_in_keys_by_the_budget_while_the_state_is_cold() {
-        let mut limit = PersistBacklogLimit::new(1 << 30);
-        for (page_count, memory_bytes, expected) in [
-            (0, 3 << 28, UNPERSISTED_STATE_KEY_COUNT_MAX),
-            (1_001, 3 << 28, 1 << 14),
-            (1_000, 3 << 28, UNPERSISTED_STATE_KEY_COUNT_MAX),
-            (8_000, 3 << 32, 1 << 18),
-            (8_000, 1 << 40, UNPERSISTED_STATE_KEY_COUNT_MAX),
-            (8_000, 0, 1),
-        ] {
-            limit.record_write(4_000, page_count, memory_bytes);
-            let backlog = |key_count| PersistBacklog { key_count, ..Default::default() };
-            assert!(limit.has_capacity(backlog(expected - 1)));
-            assert!(!limit.has_capacity(backlog(expected)));
-            assert!(!limit.is_half_full(backlog(expected / 2)));
-            assert!(limit.is_half_full(backlog(expected / 2 + 1)));
-        }
+        (1..).find(is_written).unwrap()
     }
 
     #[test]
@@ -379,12 +263,13 @@ mod tests {
     }
 
     #[test]
-    fn block_writes_are_batched_only_under_load_with_slow_io_and_spare_memory() {
-        assert_eq!(rounds_until_write(4096, 20, 20_000, 100), 1, "a quick write");
-        assert_eq!(rounds_until_write(4096, 200, 20_000, 100), 4, "ten times the write");
-        assert_eq!(rounds_until_write(4096, 9_000, 20_000, 100), 8, "the longest time");
-        assert_eq!(rounds_until_write(4096, 9_000, 20_000, 2), 3, "no further block");
-        assert_eq!(rounds_until_write(512, 9_000, 20_000, 100), 6, "a fifth of the trie's limit");
-        assert_eq!(rounds_until_write(8, 9_000, 20_000, 100), 3, "the keys that always may");
+    fn block_writes_are_batched_only_under_load_with_slow_writes() {
+        assert_eq!(rounds_until_write(20, 1, 100), 1, "a quick write");
+        assert_eq!(rounds_until_write(200, 1, 100), 4, "ten times the write");
+        assert_eq!(rounds_until_write(9_000, 1, 100), 8, "the longest time");
+        assert_eq!(rounds_until_write(400, 1, 2), 3, "no further block");
+        assert_eq!(rounds_until_write(400, 2, 100), 2, "a pause that is longer than the write");
+        assert_eq!(rounds_until_write(900, 2, 100), 8, "a pause that is shorter than the write");
+        assert_eq!(rounds_until_write(9_000, 1, 0), 1, "no block");
     }
 }

@@ -1,8 +1,8 @@
 //! Trial runs of the calls that this member is about to execute. They bring the calls' slots into
 //! the page cache, and their results are discarded.
 //!
-//! Their gas budget grows with the pages that they read from disk. Any other page fault funds only
-//! a small sample, so a node whose state is in memory makes next to no trial runs.
+//! Their gas budget grows with the pages that they read from disk. A cold state alone funds only a
+//! small sample, so a node whose state is in memory makes next to no trial runs.
 
 use crate::{clock::Stopwatch, threads::lazy_thread_pool::LazyThreadPool};
 use alloy_consensus::Transaction as _;
@@ -11,7 +11,7 @@ use blockraft_execution::{
     BlockExecutionInput, CodeCache, ExecutionDeadline, ExecutionOptions, execute_tx_subset,
 };
 use blockraft_primitives::{Account, StateReadError, StateReader};
-use blockraft_storage::{StateKey, Store, state_page_read_count, thread_page_read_count};
+use blockraft_storage::{StateKey, Store, is_state_cold, thread_page_read_count};
 use parking_lot::Mutex;
 use rayon::prelude::*;
 use std::{ops::RangeInclusive, time::Duration};
@@ -32,8 +32,10 @@ const TIME_MAX: Duration = Duration::from_millis(500);
 const GAS_PER_PAGE: u64 = 1 << 17;
 /// Maximum gas budget.
 const GAS_BUDGET_MAX: u64 = 1 << 27;
-/// The gas for a sample of trial runs, which shows whether page faults come from the state.
+/// The gas for a sample of trial runs, which shows whether the slots of calls come from disk.
 const SAMPLE_GAS: u64 = 1 << 21;
+/// The number of state keys that this much gas can read.
+const SAMPLE_KEY_COUNT: usize = 1_000;
 /// Minimum interval between two samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -64,7 +66,7 @@ impl TrialRunner {
         block: &BlockExecutionInput<'_>,
         indices: impl Iterator<Item = usize>,
     ) -> bool {
-        if !self.budget.lock().refill(state_page_read_count) {
+        if !self.budget.lock().refill(|| is_state_cold(SAMPLE_KEY_COUNT)) {
             return false;
         }
 
@@ -75,7 +77,7 @@ impl TrialRunner {
         let calls: Vec<_> = indices.filter(is_call).collect();
         !calls.is_empty()
             && self.run_within_budget(block, &calls, &thread_page_read_count) > 0
-            && self.budget.lock().is_state_cold()
+            && self.budget.lock().has_earned_gas()
     }
 
     /// Runs `calls` in rounds, each as large as the budget allows, and returns how many it started.
@@ -113,7 +115,7 @@ impl TrialRunner {
             }
 
             // The threads run from the first cold sample until the budget is spent.
-            if count > 1 && (self.threads.is_started() || self.budget.lock().is_state_cold()) {
+            if count > 1 && (self.threads.is_started() || self.budget.lock().has_earned_gas()) {
                 let Ok(threads) = self.threads.get_or_start("trial", THREAD_COUNT) else { break };
                 // The bridge hands out groups in order, so a deadline leaves out the last ones.
                 let groups = rest[..count].chunks(count.div_ceil(THREAD_COUNT).min(GROUP_LEN_MAX));
@@ -172,27 +174,23 @@ impl TrialRunner {
 #[derive(Default)]
 struct TrialGasBudget {
     gas: u64,
-    /// Number of pages that the process had read from disk at the last check.
-    page_count: u64,
     since_last_check: Option<Stopwatch>,
 }
 
 impl TrialGasBudget {
-    /// Funds a sample if one is due and the process has read pages. Returns whether there is gas.
-    fn refill(&mut self, page_count: impl FnOnce() -> u64) -> bool {
+    /// Funds a sample if one is due and the state is cold. Returns whether there is gas.
+    fn refill(&mut self, is_cold: impl FnOnce() -> bool) -> bool {
         if self.since_last_check.is_none_or(|since| since.elapsed() >= SAMPLE_INTERVAL) {
-            let page_count = page_count();
-            if page_count > self.page_count {
+            if is_cold() {
                 self.gas = self.gas.max(SAMPLE_GAS);
             }
-            self.page_count = page_count;
             self.since_last_check = Some(Stopwatch::start());
         }
         self.gas > 0
     }
 
     /// Returns whether the pages that trial runs read from disk have earned more gas than a sample.
-    fn is_state_cold(&self) -> bool {
+    fn has_earned_gas(&self) -> bool {
         self.gas > SAMPLE_GAS
     }
 
@@ -322,15 +320,15 @@ mod tests {
     #[test]
     fn trial_runs_are_funded_by_their_own_disk_reads_and_end_at_their_time_limit() {
         let calls = Vec::from_iter(0..200);
-        for (process_pages, pages_per_group, time_max, expected) in [
-            (0, 64, Duration::MAX, 0..=0),
-            (1_000, 0, Duration::MAX, 21..=50),
-            (1, 64, Duration::MAX, 200..=200),
-            (1, 64, Duration::ZERO, 0..=0),
+        for (is_cold, pages_per_group, time_max, expected) in [
+            (false, 64, Duration::MAX, 0..=0),
+            (true, 0, Duration::MAX, 21..=50),
+            (true, 64, Duration::MAX, 200..=200),
+            (true, 64, Duration::ZERO, 0..=0),
         ] {
             with_block(&[100_000; 200], |runner, block| {
                 let runner = TrialRunner { time_max, ..runner };
-                runner.budget.lock().refill(|| process_pages);
+                runner.budget.lock().refill(|| is_cold);
                 let pages = AtomicU64::new(0);
                 let page_count = || pages.fetch_add(pages_per_group, Ordering::Relaxed);
 

@@ -474,6 +474,7 @@ fn build_replicable_block(
     raft: &RaftNode,
     request: &BlockBuildRequest,
 ) -> Result<(BlockProposal, BlockBuildTimes), ChainError> {
+    builder.chain.wait_for_persister();
     let (proposal, times) = builder.build(request)?;
     let bytes = proposal.encoded_entry.len();
     // An instant block shares its entry with its batch. If it fails, an ordinary build follows.

@@ -248,9 +248,7 @@ impl RaftApplication for ChainRaftApplication {
             entries.into_iter().map(|entry| self.apply_or_skip(entry)).collect();
         let responses =
             responses.map_err(|e| StateMachineError::new("apply a committed Raft log entry", e))?;
-        if self.persistence.backlog_limit().is_half_full(self.chain.store.unpersisted_backlog()) {
-            self.persistence.persist_soon();
-        }
+        self.persistence.wake_if_batch_is_full(&self.chain.store);
         Ok(responses)
     }
 

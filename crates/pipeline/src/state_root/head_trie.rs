@@ -33,7 +33,7 @@ pub struct HeadStateTrie {
     /// The thread pool for block production.
     workers: Arc<BlockThreadPool>,
     /// The trie's memory limit.
-    memory_bytes_max: usize,
+    pub(crate) memory_bytes_max: usize,
     /// The trie and its state. This lock is acquired before the pool's.
     slot: Mutex<HeadStateTrieHolder>,
     /// Signals that the trie was returned after exclusive use by a [`ExclusiveTrieGuard`].

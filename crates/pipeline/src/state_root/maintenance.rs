@@ -222,7 +222,13 @@ impl TrieMaintenance {
         self.update_persisted_tick(store)?;
         let mut bytes = self.evict(trie, now, trie.memory_bytes(), target_bytes);
         if bytes > target_bytes {
-            // The rest is not on disk yet. Every partition has queued a flush by now.
+            // The rest is not on disk yet, but a write that is running may suffice.
+            store.wait_for_running_write();
+            self.update_persisted_tick(store)?;
+            bytes = self.evict(trie, now, bytes, target_bytes);
+        }
+        if bytes > target_bytes {
+            // Every partition has queued a flush by now.
             match self.persist_blocks_and_flushes(store) {
                 Err(error) if !error.is_out_of_space() => return Err(error.into()),
                 _ => self.update_persisted_tick(store)?,

@@ -3,7 +3,7 @@
 
 use crate::{
     StorageError, Store, TrieStore, budgeted_cache_bytes,
-    datadir::system_resources::{major_page_fault_count, thread_page_read_count},
+    cold_state::count_requested_pages,
     state::{
         reverse_diff::HashedStateKey,
         shard::{StateShard, hash_contract_address, hash_slot, shard_index_of},
@@ -12,7 +12,6 @@ use crate::{
 };
 use alloy_primitives::{Address, U256};
 use rayon::prelude::*;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The most page cache that one batch may fill. Further pages could evict its first ones.
 const BATCH_BYTES_MAX: usize = 512 << 20;
@@ -21,23 +20,15 @@ const BYTES_PER_KEY: usize = 8 << 10;
 /// The number of keys whose trie paths one thread requests together.
 const CHUNK_KEY_COUNT: usize = 512;
 
-/// The number of pages that this process has read from disk for batches of keys.
-static REQUESTED_PAGE_COUNT: AtomicU64 = AtomicU64::new(0);
-
 /// An account, or one of its storage slots.
 pub type StateKey = (Address, Option<U256>);
-
-/// Returns an upper bound on the pages that this process has read from disk for state keys: its
-/// major page faults, and the pages that it has prefetched in their place.
-pub fn state_page_read_count() -> u64 {
-    major_page_fault_count() + REQUESTED_PAGE_COUNT.load(Ordering::Relaxed)
-}
 
 impl Store {
     /// Requests the pages that hold the values of `keys`, without waiting for them. It runs on the
     /// calling thread.
     pub fn prefetch_values(&self, keys: &[StateKey]) {
-        self.database().prefetch(&hash_and_sort(keys), StateShard::prefetch_values);
+        let keys = hash_and_sort(keys);
+        count_requested_pages(1, || self.database().prefetch(&keys, StateShard::prefetch_values));
     }
 }
 
@@ -45,9 +36,18 @@ impl TrieStore {
     /// Requests the pages from which a trie reloads its evicted nodes above `keys`. A large batch
     /// runs on the caller's rayon pool.
     pub fn prefetch_paths(&self, keys: &[StateKey]) {
-        hash_and_sort(keys)
-            .par_chunks(CHUNK_KEY_COUNT)
-            .for_each(|keys| self.database.prefetch(keys, StateShard::prefetch_paths));
+        hash_and_sort(keys).par_chunks(CHUNK_KEY_COUNT).for_each(|keys| {
+            count_requested_pages(1, || self.database.prefetch(keys, StateShard::prefetch_paths));
+        });
+    }
+
+    /// Requests the paths of every `step`th key, so that [`crate::is_state_cold`] knows what all of
+    /// them would read from disk.
+    pub fn sample_paths(&self, keys: impl Iterator<Item = StateKey>, step: usize) {
+        let sample = hash_and_sort(&keys.step_by(step).collect::<Vec<_>>());
+        count_requested_pages(step as u64, || {
+            self.database.prefetch(&sample, StateShard::prefetch_paths);
+        });
     }
 }
 
@@ -58,15 +58,11 @@ impl GenerationDatabase {
         keys: &[HashedStateKey],
         request: impl Fn(&StateShard, &[HashedStateKey]) -> Result<(), StorageError>,
     ) {
-        let pages_before = thread_page_read_count();
         let shard_of = |key: &HashedStateKey| shard_index_of(&key.0, self.shards.len());
         for keys in keys.chunk_by(|a, b| shard_of(a) == shard_of(b)) {
             // The read that needs a page reports any error.
             let _ = request(&self.shards[shard_of(&keys[0])], keys);
         }
-
-        let pages = thread_page_read_count().saturating_sub(pages_before);
-        REQUESTED_PAGE_COUNT.fetch_add(pages, Ordering::Relaxed);
     }
 }
 

@@ -3,10 +3,10 @@
 use super::{HashedAccountChange, StateShard};
 use crate::{
     StorageError,
+    cold_state::{count_requested_pages, is_state_cold},
     mdbx::{codec::slot_key, env::MdbxReadTx, prefetch::prefetch_keys},
     state::reverse_diff::HashedStateKey,
     tables::{ACCOUNTS, STORAGE, TRIE_NODES, TableDefinition},
-    thread_page_read_count,
 };
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::AccountChange;
@@ -15,8 +15,6 @@ use blockraft_primitives::AccountChange;
 const KEY_NIBBLES: usize = 64;
 /// The number of keys whose pages a writer requests together.
 const WRITE_WINDOW_KEY_COUNT: usize = 256;
-/// The fewest pages that one window must have read from disk for the next one to be requested.
-const COLD_WINDOW_PAGE_COUNT_MIN: u64 = 8;
 
 impl StateShard {
     /// Requests the pages that hold the values of `keys`.
@@ -73,44 +71,39 @@ impl StateShard {
     }
 }
 
-/// Reads ahead of a shard's writer while it finds its pages cold. Execution has read the same rows,
-/// but many blocks earlier.
+/// Reads ahead of a shard's writer while the state is cold. Execution has read the same rows, but
+/// many blocks earlier.
 pub(super) struct WriteReadAhead<'a> {
     shard: &'a StateShard,
     changes: &'a [HashedAccountChange<'a>],
     /// The distinct keys of `changes` in order. They are listed at the first cold window.
     keys: Option<Vec<HashedStateKey>>,
     written_count: usize,
-    /// The number of pages that the thread had read when the current window began.
-    page_count: u64,
 }
 
 impl<'a> WriteReadAhead<'a> {
     pub(super) fn new(shard: &'a StateShard, changes: &'a [HashedAccountChange<'a>]) -> Self {
-        Self { shard, changes, keys: None, written_count: 0, page_count: thread_page_read_count() }
+        Self { shard, changes, keys: None, written_count: 0 }
     }
 
     /// Announces the next key that is written.
     pub(super) fn advance_to(&mut self, key: HashedStateKey) {
         let shard = self.shard;
-        if let Some(window) = self.cold_window_from(key, thread_page_read_count) {
+        if let Some(window) = self.cold_window_from(key, is_state_cold) {
             // The write that needs a page reports any error.
-            let _ = shard.prefetch_values(window);
+            count_requested_pages(1, || drop(shard.prefetch_values(window)));
         }
     }
 
-    /// Returns the window that begins at `key`, if one does and the previous one was cold.
+    /// Returns the window that begins at `key`, if one does and the state is cold.
     fn cold_window_from(
         &mut self,
         key: HashedStateKey,
-        page_count: impl FnOnce() -> u64,
+        is_cold: impl FnOnce(usize) -> bool,
     ) -> Option<&[HashedStateKey]> {
         self.written_count += 1;
-        if !self.written_count.is_multiple_of(WRITE_WINDOW_KEY_COUNT) {
-            return None;
-        }
-        let previous_count = std::mem::replace(&mut self.page_count, page_count());
-        if self.page_count < previous_count + COLD_WINDOW_PAGE_COUNT_MIN {
+        let begins_window = self.written_count.is_multiple_of(WRITE_WINDOW_KEY_COUNT);
+        if !begins_window || !is_cold(WRITE_WINDOW_KEY_COUNT) {
             return None;
         }
 
@@ -182,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn writer_requests_each_key_once_and_only_while_its_pages_are_cold() {
+    fn writer_requests_each_key_once_and_only_while_the_state_is_cold() {
         let dir = tempfile::tempdir().unwrap();
         let shard = open_shard(&dir);
         let diff = AccountDiff {
@@ -203,12 +196,11 @@ mod tests {
             });
         let keys: Vec<_> = slots.iter().map(|slot| (B256::ZERO, Some(*slot))).collect();
 
-        for (cold_count, expected) in [(0, 0..0), (7, 0..0), (200, 255..511), (1000, 255..1000)] {
-            let mut read_ahead =
-                WriteReadAhead { page_count: 0, ..WriteReadAhead::new(&shard, &changes) };
+        for (cold_count, expected) in [(0, 0..0), (255, 0..0), (300, 255..511), (1000, 255..1000)] {
+            let mut read_ahead = WriteReadAhead::new(&shard, &changes);
             let mut requested = Vec::new();
             for (key, index) in keys.iter().zip(0_u64..) {
-                let window = read_ahead.cold_window_from(*key, || index.min(cold_count));
+                let window = read_ahead.cold_window_from(*key, |_| index < cold_count);
                 requested.extend_from_slice(window.unwrap_or_default());
             }
             assert_eq!(requested, keys[expected], "{cold_count} cold keys");

@@ -1,0 +1,124 @@
+//! Limits on the *backlog*: the changes that are applied, but not yet on disk.
+//!
+//! As it grows, the persister first begins a write, then a leader delays its blocks, and at last
+//! the member stops applying. The delay spreads a slow write over many blocks. A stop would make
+//! the member fall behind its cluster, and become unready.
+
+use crate::{chain::ReplicatedChain, clock::Stopwatch};
+use blockraft_primitives::limits::{
+    UNPERSISTED_BLOCK_COUNT_MAX, UNPERSISTED_BYTES_MAX, UNPERSISTED_STATE_KEY_COUNT_MAX,
+};
+use blockraft_storage::PersistBacklog;
+use std::time::Duration;
+
+/// Bytes of the trie's memory limit per key of a batch. A key stays in the trie until it is on
+/// disk, and takes up to 2 KiB there, so one batch can accumulate while another is written.
+const TRIE_BYTES_PER_BATCH_KEY: usize = 5 << 10;
+/// Number of changed keys that a batch may have regardless of the memory limit.
+const BATCH_KEY_COUNT_MIN: usize = 50_000;
+/// The trie's memory limit divided by this is the limit on the memory of unpersisted changes.
+const BACKLOG_MEMORY_DIVISOR: usize = 2;
+/// The memory that unpersisted changes may use regardless of the trie's limit.
+const BACKLOG_BYTES_MIN: usize = 128 << 20;
+/// The longest delay of a block, which applies once the backlog holds two batches.
+const BLOCK_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The interval at which a delayed block checks whether a write has ended.
+const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The limit on applied but unpersisted changes: in blocks, in keys, and in bytes of memory.
+#[derive(Clone, Copy, Debug)]
+pub struct PersistBacklogLimit {
+    /// The number of changed keys at which a write begins.
+    batch_key_count: usize,
+    bytes_max: usize,
+}
+
+impl PersistBacklogLimit {
+    /// Derives the limit from that of the trie's memory.
+    pub fn new(trie_memory_bytes: usize) -> Self {
+        let keys = trie_memory_bytes / TRIE_BYTES_PER_BATCH_KEY;
+        let bytes = trie_memory_bytes / BACKLOG_MEMORY_DIVISOR;
+        Self {
+            batch_key_count: keys.clamp(BATCH_KEY_COUNT_MIN, UNPERSISTED_STATE_KEY_COUNT_MAX / 2),
+            bytes_max: bytes.clamp(BACKLOG_BYTES_MIN, UNPERSISTED_BYTES_MAX),
+        }
+    }
+
+    /// Returns whether the backlog is small enough to apply another entry.
+    pub fn has_capacity(self, backlog: PersistBacklog) -> bool {
+        backlog.block_count < UNPERSISTED_BLOCK_COUNT_MAX
+            && backlog.key_count < UNPERSISTED_STATE_KEY_COUNT_MAX
+            && backlog.memory_bytes < self.bytes_max
+    }
+
+    /// Returns whether a write should begin now, so that applying can continue while it runs.
+    pub(crate) fn is_batch_full(self, backlog: PersistBacklog) -> bool {
+        backlog.block_count > UNPERSISTED_BLOCK_COUNT_MAX / 2
+            || backlog.key_count >= self.batch_key_count
+            || backlog.memory_bytes > self.bytes_max / 2
+    }
+
+    /// Returns how long the next block waits for the persister. The delay grows from nothing at one
+    /// batch and a quarter to [`BLOCK_DELAY_MAX`] at two batches.
+    fn block_delay(self, backlog: PersistBacklog) -> Duration {
+        let first = self.batch_key_count + self.batch_key_count / 4;
+        let range = 2 * self.batch_key_count - first;
+        let excess = backlog.key_count.saturating_sub(first).min(range);
+        BLOCK_DELAY_MAX * excess as u32 / range as u32
+    }
+}
+
+impl ReplicatedChain {
+    /// Delays a new block while the persister is behind, for a second at most. Blocking.
+    pub fn wait_for_persister(&self) {
+        let limit = PersistBacklogLimit::new(self.trie.memory_bytes_max);
+        let stopwatch = Stopwatch::start();
+        let mut waited = Duration::ZERO;
+        while waited < limit.block_delay(self.store.unpersisted_backlog()) {
+            std::thread::sleep(BACKLOG_POLL_INTERVAL);
+            waited = stopwatch.elapsed();
+        }
+
+        if !waited.is_zero() {
+            stopwatch.record_stage("throttle");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backlog_is_limited_in_bytes_by_the_memory_of_the_trie() {
+        for (trie_bytes, expected) in
+            [(8 << 20, 128 << 20), (1 << 30, 512 << 20), (usize::MAX, UNPERSISTED_BYTES_MAX)]
+        {
+            let limit = PersistBacklogLimit::new(trie_bytes);
+            let backlog = |memory_bytes| PersistBacklog { memory_bytes, ..Default::default() };
+            assert!(limit.has_capacity(backlog(expected - 1)));
+            assert!(!limit.has_capacity(backlog(expected)));
+            assert!(!limit.is_batch_full(backlog(expected / 2)));
+            assert!(limit.is_batch_full(backlog(expected / 2 + 1)));
+        }
+    }
+
+    #[test]
+    fn growing_backlog_starts_a_write_then_delays_blocks_and_then_stops_applying() {
+        for (trie_bytes, batch) in
+            [(8 << 20, 50_000), (5_000 << 20, 1_000_000), (500 << 20, 102_400)]
+        {
+            let limit = PersistBacklogLimit::new(trie_bytes);
+            let backlog = |key_count| PersistBacklog { key_count, ..Default::default() };
+            assert!(!limit.is_batch_full(backlog(batch - 1)));
+            assert!(limit.is_batch_full(backlog(batch)));
+
+            for (eighths, expected_ms) in [(0, 0), (10, 0), (13, 500), (16, 1_000), (99, 1_000)] {
+                let delay = limit.block_delay(backlog(batch * eighths / 8));
+                assert_eq!(delay.as_millis(), expected_ms, "{eighths} eighths of {batch}");
+            }
+            assert!(limit.has_capacity(backlog(2 * batch - 1)));
+            assert!(!limit.has_capacity(backlog(UNPERSISTED_STATE_KEY_COUNT_MAX)));
+        }
+    }
+}
