@@ -276,14 +276,14 @@ impl<'a> ClusterScalingBenchmark<'a> {
         let measured = SignedWorkload { setup: Vec::new(), measured };
         let pids = nodes.cluster.pids();
         let finish_sealing = async {
+            let meter = sealing::DeferredWorkMeter::start(&pids)?;
             nodes.set_cpu_quota(None)?;
             if let Some(quotas) = &self.quotas {
                 quotas.leave_load_generator_cgroup()?;
             }
-            if !prepared.fills_segment {
-                return Ok(Vec::new());
-            }
-            sealing::wait_for_sealing(&pids, &nodes.cluster.datadirs()).await
+            let datadirs =
+                if prepared.fills_segment { nodes.cluster.datadirs() } else { Vec::new() };
+            meter.finish(&endpoints[0], &datadirs).await
         };
         let send_result =
             send_workload_then(measured, gateways, &options, &pids, finish_sealing).await;
@@ -296,10 +296,11 @@ impl<'a> ClusterScalingBenchmark<'a> {
 
         let cluster = &mut nodes.cluster;
         let (leader_after, _) = cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
-        if leader_after != leader {
-            let note = format!("the leader changed from {leader} to {leader_after}");
-            self.scenario.format.print_progress(note);
-        }
+        ensure!(
+            leader_after == leader,
+            "the leader changed from {leader} to {leader_after}, which mixes the CPU times of both roles: \
+             repeat the run on a quiet machine, or raise --quota"
+        );
         let head = cluster.highest_head_number().await;
         verify_chain_agreement(cluster, head).await?;
 

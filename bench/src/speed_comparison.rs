@@ -18,7 +18,7 @@ use crate::{
     workload_file::SignedWorkload,
     workload_generator::{WorkloadKind, realistic_traffic::TxTrafficKind},
 };
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum, value_parser};
 use compared_programs::{BenchmarkedProgram, BenchmarkedProgramRole};
 use report::{SpeedBenchOutcome, SpeedBenchSample, SpeedBenchSummary, SpeedReport};
@@ -194,6 +194,10 @@ pub(crate) async fn run(args: &SpeedBenchArgs, format: BenchOutputFormat) -> any
         role: BenchmarkedProgramRole::Tested,
         path: blockraft_binary(args.bin.as_deref())?,
     };
+    if let Some(path) = &args.baseline {
+        ensure!(path.is_file(), "the program of --baseline, {}, does not exist", path.display());
+        blockraft_binary(Some(path))?;
+    }
     let others = [
         (BenchmarkedProgramRole::Baseline, &args.baseline),
         (BenchmarkedProgramRole::Anvil, &args.anvil),

@@ -4,6 +4,8 @@
 use super::scenario_genesis;
 use crate::{
     cpu_time::{precise_cpu_ms, process_cpu_ms},
+    http_client::HttpEndpoint,
+    rpc::JsonRpcClient,
     workload_file::SignedTx,
     workload_generator::realistic_traffic::GeneratedTraffic,
 };
@@ -17,6 +19,7 @@ use blockraft_primitives::{
     limits::BLOCK_SEGMENT_TARGET_BYTES,
 };
 use blockraft_storage::{SegmentSealPolicy, Store};
+use serde_json::{Value, json};
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -31,7 +34,7 @@ const RUN_SEGMENT_COUNT: f64 = 1.05;
 /// Interval at which the nodes are checked for background work.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The CPU time in one interval below which a node is idle.
-const IDLE_CPU_MS_MAX: f64 = 5.0;
+const IDLE_CPU_MS_MAX: f64 = 8.0;
 /// How long the nodes may take to write their first segment after the last block.
 const SEALING_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for idle nodes, once each has a segment.
@@ -86,38 +89,84 @@ impl StoredTxSize {
     }
 }
 
-/// Waits until every node has sealed a segment and is idle. Returns the CPU time that each used
-/// meanwhile, in milliseconds and without idle intervals. After a timeout it returns the time so
-/// far, and [`sealed_share`] reports the share that was sealed by then.
-pub(crate) async fn wait_for_sealing(
-    pids: &[u32],
-    datadirs: &[PathBuf],
-) -> anyhow::Result<Vec<f64>> {
-    let mut deadline = Instant::now() + SEALING_TIMEOUT;
-    let mut used_ms = vec![0.0; pids.len()];
-    let mut previous_ms = read_cpu_times_ms(pids)?;
-    while Instant::now() < deadline {
-        let is_sealed = datadirs.iter().all(|datadir| segment_bytes(datadir) > 0);
-        tokio::time::sleep(POLL_INTERVAL).await;
+/// Measures the work that nodes do after their last block: they apply, persist and seal it.
+pub(crate) struct DeferredWorkMeter<'a> {
+    pids: &'a [u32],
+    previous_ms: Vec<f64>,
+}
 
-        let current_ms = read_cpu_times_ms(pids)?;
+impl<'a> DeferredWorkMeter<'a> {
+    pub(crate) fn start(pids: &'a [u32]) -> anyhow::Result<Self> {
+        Ok(Self { pids, previous_ms: read_cpu_times_ms(pids)? })
+    }
+
+    /// Waits until every node has written the current blocks, has a segment in each of
+    /// `sealing_datadirs`, and is idle. Returns the CPU time that each used meanwhile, in
+    /// milliseconds and without idle intervals. After a timeout it returns the time so far, and
+    /// [`sealed_share`] reports the share that was sealed by then.
+    pub(crate) async fn finish(
+        mut self,
+        endpoint: &HttpEndpoint,
+        sealing_datadirs: &[PathBuf],
+    ) -> anyhow::Result<Vec<f64>> {
+        let mut client = JsonRpcClient::new(endpoint.clone());
+        let report = cluster_report(&mut client).await?;
+        let head = member_heads(&report).map(|(applied, _)| applied).max().unwrap_or(0);
+
+        let mut deadline = Instant::now() + SEALING_TIMEOUT;
+        let mut used_ms = vec![0.0; self.pids.len()];
+        let mut is_written = false;
+        while Instant::now() < deadline {
+            // The sealer finds a written block at its next round, so one more interval must pass.
+            let is_done =
+                is_written && sealing_datadirs.iter().all(|datadir| segment_bytes(datadir) > 0);
+            if !is_written {
+                let report = cluster_report(&mut client).await?;
+                is_written = member_heads(&report).all(|(_, written)| written >= head);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+
+            let is_idle = self.add_interval(&mut used_ms)?;
+            if is_done && is_idle {
+                break;
+            }
+            if is_done {
+                deadline = deadline.min(Instant::now() + IDLE_TIMEOUT);
+            }
+        }
+        Ok(used_ms)
+    }
+
+    /// Adds the CPU time of the busy nodes since the last reading. Returns whether all were idle.
+    fn add_interval(&mut self, used_ms: &mut [f64]) -> anyhow::Result<bool> {
+        let current_ms = read_cpu_times_ms(self.pids)?;
         let mut is_idle = true;
-        for ((used, current), previous) in used_ms.iter_mut().zip(&current_ms).zip(&previous_ms) {
+        for ((used, current), previous) in
+            used_ms.iter_mut().zip(&current_ms).zip(&self.previous_ms)
+        {
             if current - previous > IDLE_CPU_MS_MAX {
                 *used += current - previous;
                 is_idle = false;
             }
         }
-        previous_ms = current_ms;
-
-        if is_sealed && is_idle {
-            break;
-        }
-        if is_sealed {
-            deadline = deadline.min(Instant::now() + IDLE_TIMEOUT);
-        }
+        self.previous_ms = current_ms;
+        Ok(is_idle)
     }
-    Ok(used_ms)
+}
+
+async fn cluster_report(client: &mut JsonRpcClient) -> anyhow::Result<Value> {
+    // The parameter leaves out the list of blocks.
+    client.call("blockraft_clusterReport", json!([u32::MAX])).await
+}
+
+/// Returns the last applied and the last written block of each member in a cluster report. Both are
+/// 0 for a member that has not responded.
+fn member_heads(report: &Value) -> impl Iterator<Item = (u64, u64)> {
+    report["members"].as_array().into_iter().flatten().map(|member| {
+        let applied = member["node"]["blockNumber"].as_u64().unwrap_or(0);
+        let unwritten = member["node"]["queues"]["unwrittenBlocks"].as_u64().unwrap_or(0);
+        (applied, applied.saturating_sub(unwritten))
+    })
 }
 
 /// Returns the share of its blocks that a stopped node has sealed, from 0 to 1. It seals the rest,
@@ -185,6 +234,13 @@ mod tests {
             assert!(size.fills_segment(size.run_tx_count()));
             assert!(!size.fills_segment(size.run_tx_count() * 9 / 10));
         }
+    }
+
+    #[test]
+    fn block_counts_as_written_only_once_it_has_left_the_backlog() {
+        let node = json!({ "blockNumber": 9, "queues": { "unwrittenBlocks": 2 } });
+        let report = json!({ "members": [{ "node": node }, { "node": null }] });
+        assert_eq!(member_heads(&report).collect::<Vec<_>>(), [(9, 7), (0, 0)]);
     }
 
     #[test]

@@ -1,6 +1,9 @@
 //! Compares the tested program with that of `--baseline`, on clusters of the same size.
 
-use super::run_result::ClusterScalingRunResult;
+use super::{
+    paired_ratio::{SPEED_DRIFT_PERCENT_MAX, speed_drift_percent},
+    run_result::ClusterScalingRunResult,
+};
 use crate::{
     stats::SampleSpread,
     text_table::{TableColumn, TableLayout},
@@ -35,6 +38,8 @@ struct WorkloadRatios {
     leader_cpu: SampleSpread,
     /// Absent for a single node.
     follower_cpu: Option<SampleSpread>,
+    /// Whether the machine's speed differed between the programs in the median pair.
+    is_skewed_by_drift: bool,
 }
 
 /// The geometric mean of the throughput ratios of all workloads, taken within each repetition.
@@ -81,6 +86,7 @@ impl WorkloadRatios {
                 own_pairs.map(|pair| value(pair.tested) / value(pair.baseline)),
             )
         };
+        let drift = speed_drift_percent(ratios(|run| run.hashes_per_ms).value, 1.0);
         Self {
             workload: example.workload.clone(),
             nodes: example.nodes,
@@ -88,6 +94,7 @@ impl WorkloadRatios {
             leader_cpu: ratios(ClusterScalingRunResult::leader_cpu_us),
             follower_cpu: (example.nodes > 1)
                 .then(|| ratios(ClusterScalingRunResult::follower_cpu_us)),
+            is_skewed_by_drift: drift > SPEED_DRIFT_PERCENT_MAX,
         }
     }
 }
@@ -109,10 +116,11 @@ impl fmt::Display for ProgramComparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&COMPARISON_TABLE.format_header())?;
         for row in &self.workloads {
+            let mark = if row.is_skewed_by_drift { "?" } else { "" };
             let line = COMPARISON_TABLE.format_row(&[
                 &row.workload,
                 &row.nodes.to_string(),
-                &row.rate.format_as_ratio(),
+                &format!("{mark}{}", row.rate.format_as_ratio()),
                 &row.leader_cpu.format_as_ratio(),
                 &row.follower_cpu.map_or_else(|| "-".to_owned(), SampleSpread::format_as_ratio),
             ]);
@@ -145,6 +153,7 @@ mod tests {
                 repetition,
                 group,
                 is_baseline_program: true,
+                hashes_per_ms: 1_000.0,
                 ..Default::default()
             };
             let tested = ClusterScalingRunResult {
@@ -152,6 +161,7 @@ mod tests {
                 rate: baseline.rate * speedup,
                 cpu_us: vec![90.0, 20.0, 20.0],
                 is_baseline_program: false,
+                hashes_per_ms: if workload == "safe" { 1_200.0 } else { 1_050.0 },
                 ..baseline.clone()
             };
             runs.extend([tested, baseline]);
@@ -164,7 +174,7 @@ mod tests {
             .collect();
         let expected = [
             "mix 3 1.50x (1.00-2.00) 0.90x (0.90-0.90) 0.50x (0.50-0.50)",
-            "safe 3 6.00x (4.00-8.00) 0.90x (0.90-0.90) 0.50x (0.50-0.50)",
+            "safe 3 ?6.00x (4.00-8.00) 0.90x (0.90-0.90) 0.50x (0.50-0.50)",
             "geometric mean 3 3.00x (2.00-4.00)",
         ];
         assert_eq!(rows[1..], expected);

@@ -22,6 +22,7 @@ use crate::{
     local_cluster::{LocalCluster, LocalClusterConfig},
     rpc::JsonRpcClient,
     workload_file::{SignedTx, SignedWorkload},
+    workload_generator::realistic_traffic::ContractInstallError,
     workload_sender::{SendWorkloadOptions, send_workload},
 };
 use anyhow::{Context, ensure};
@@ -73,7 +74,7 @@ impl SpeedBenchmark<'_> {
 
         let format = self.scenario.format;
         let prepared = match kind.prepare(self.args.count, self.args.accounts.into(), format) {
-            Err(error) if matches!(kind, ClusterScalingWorkload::Real(_)) => {
+            Err(error) if error.is::<ContractInstallError>() => {
                 return Ok(Some(format!("needs the contracts from npm: {error:#}")));
             }
             prepared => prepared?,
@@ -127,9 +128,8 @@ impl SpeedBenchmark<'_> {
 
         let threads_before = ProcessThreads::read(pid)?;
         mine_in_turns(endpoint, txs).await?;
-        if prepared.fills_segment {
-            sealing::wait_for_sealing(&[pid], std::slice::from_ref(&datadir)).await?;
-        }
+        let datadirs = if prepared.fills_segment { vec![datadir.clone()] } else { Vec::new() };
+        sealing::DeferredWorkMeter::start(&[pid])?.finish(endpoint, &datadirs).await?;
         let threads = ProcessThreads::read(pid)?.since(&threads_before);
         let metrics = fetch_metrics(endpoint).await?;
         node.stop()?;
@@ -147,8 +147,9 @@ impl SpeedBenchmark<'_> {
         })
     }
 
-    /// Returns the time per transaction for which a follower applies entries, in microseconds. It
-    /// is the only follower and executes nothing, so that few threads compete with it.
+    /// Returns the time per transaction for which a follower applies entries, in microseconds and
+    /// without the state root's threads. It is the only follower, and neither executes nor recovers
+    /// senders, so that few threads compete with it.
     async fn follower_apply_us(
         &self,
         program: &BenchmarkedProgram,
@@ -165,7 +166,8 @@ impl SpeedBenchmark<'_> {
             first_raft_proxy_port: None,
             member_envs: vec![vec![("BLOCKRAFT_CORES", CORE_COUNT.to_string().into())]; 2],
             extra_settings: &format!(
-                "block-time = {UNREACHED_BLOCK_TIME_SECONDS:?}\ndistribution = \"off\"\n"
+                "block-time = {UNREACHED_BLOCK_TIME_SECONDS:?}\ndistribution = \"off\"\n\
+                 recover-at = \"gateway\"\n"
             ),
             cgroup_files: Vec::new(),
         })
@@ -173,14 +175,20 @@ impl SpeedBenchmark<'_> {
         let (leader_id, _) = cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
         let mut endpoints = cluster.endpoints();
         let leader = endpoints.swap_remove(leader_id as usize - 1);
+        let mut pids = cluster.pids();
+        pids.swap_remove(leader_id as usize - 1);
 
+        let threads_before = ProcessThreads::read(pids[0])?;
         mine_in_turns(&leader, txs).await?;
         let head = cluster.highest_head_number().await;
         verify_chain_agreement(&mut cluster, head).await?;
 
         let metrics = fetch_metrics(&endpoints[0]).await?;
         let stages = metrics.values_by_label(STAGE_SECONDS_METRIC, "stage");
-        Ok(seconds_of_stage(&stages, "apply")? * 1e6 / txs.len() as f64)
+        let threads = ProcessThreads::read(pids[0])?.since(&threads_before);
+        let parallel_seconds = mean_cpu_seconds(&threads_named(&threads, "compute-")?);
+        let serial_seconds = (seconds_of_stage(&stages, "apply")? - parallel_seconds).max(0.0);
+        Ok(serial_seconds * 1e6 / txs.len() as f64)
     }
 
     fn prepared_lane_workload(&self) -> &PreparedWorkload {
@@ -195,7 +203,8 @@ impl SpeedBenchmark<'_> {
 impl NodeUsage {
     /// Returns the lanes of a single node, in microseconds per transaction.
     fn lanes_us(&self) -> anyhow::Result<BTreeMap<SerialLane, f64>> {
-        let persister_ns: u64 = self.threads_named("persister")?.iter().map(|t| t.cpu_ns).sum();
+        let persister_ns: u64 =
+            threads_named(&self.threads, "persister")?.iter().map(|t| t.cpu_ns).sum();
         let mut lanes = BTreeMap::from([
             (SerialLane::Builder, self.builder_stages_us()?.values().sum()),
             (SerialLane::Persister, self.us_per_tx(persister_ns as f64 / 1e9)),
@@ -212,9 +221,7 @@ impl NodeUsage {
     /// count without the mean CPU time of the block threads, which more threads would divide.
     fn builder_stages_us(&self) -> anyhow::Result<BTreeMap<String, f64>> {
         let seconds = |stage| seconds_of_stage(&self.stage_seconds, stage);
-        let workers = self.threads_named("block-")?;
-        let cpu_ns: u64 = workers.iter().map(|thread| thread.cpu_ns).sum();
-        let parallel_seconds = cpu_ns as f64 / 1e9 / workers.len() as f64;
+        let parallel_seconds = mean_cpu_seconds(&threads_named(&self.threads, "block-")?);
 
         let serial_seconds = (seconds("execute")? + seconds("root")? - parallel_seconds).max(0.0);
         let mut stages =
@@ -233,19 +240,26 @@ impl NodeUsage {
         (self.segment_bytes > 0 && bytes(&thread) >= self.segment_bytes / 2).then_some(thread)
     }
 
-    fn threads_named(&self, prefix: &str) -> anyhow::Result<Vec<&ThreadUsage>> {
-        let threads: Vec<_> =
-            self.threads.iter().filter(|thread| thread.name.starts_with(prefix)).collect();
-        ensure!(
-            !threads.is_empty(),
-            "the node has no thread whose name begins with `{prefix}`: select other rows with --only"
-        );
-        Ok(threads)
-    }
-
     fn us_per_tx(&self, seconds: f64) -> f64 {
         seconds * 1e6 / self.tx_count as f64
     }
+}
+
+fn threads_named<'a>(
+    threads: &'a [ThreadUsage],
+    prefix: &str,
+) -> anyhow::Result<Vec<&'a ThreadUsage>> {
+    let threads: Vec<_> = threads.iter().filter(|thread| thread.name.starts_with(prefix)).collect();
+    ensure!(
+        !threads.is_empty(),
+        "the node has no thread whose name begins with `{prefix}`: select other rows with --only"
+    );
+    Ok(threads)
+}
+
+fn mean_cpu_seconds(threads: &[&ThreadUsage]) -> f64 {
+    let cpu_ns: u64 = threads.iter().map(|thread| thread.cpu_ns).sum();
+    cpu_ns as f64 / 1e9 / threads.len() as f64
 }
 
 fn seconds_of_stage(stages: &BTreeMap<String, f64>, stage: &str) -> anyhow::Result<f64> {

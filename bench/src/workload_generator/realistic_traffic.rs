@@ -25,6 +25,7 @@ use deployment::{ContractDeployment, UNISWAP_V3_FEE, UniswapVersion};
 use lending_actions::LendingActionGenerator;
 use lending_market::LendingMarket;
 use npm_artifacts::ContractArtifact;
+pub(crate) use npm_artifacts::ContractInstallError;
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use std::collections::BTreeMap;
 

@@ -152,8 +152,6 @@ pub struct BlockBuildPlan<'a> {
     pub unapplied_blocks: &'a [Arc<UnappliedBlock>],
     /// The index of the last entry that was applied when the candidates were selected.
     pub applied_log_index: u64,
-    /// The id that the pool was to give to its next transaction at that index.
-    pub next_admission_id: PoolAdmissionId,
     /// The overrides of test methods for this block.
     pub overrides: TestOverrides,
     settings: Arc<ReplicatedSettings>,
@@ -221,7 +219,6 @@ impl<'a> BlockBuildPlan<'a> {
                 dropped.push((id, tx, TransactionDropReason::Invalid));
             }
         }
-        let next_admission_id = pool.next_admission_id();
         drop(pool);
 
         let (admission_ids, candidates) = selected
@@ -232,7 +229,6 @@ impl<'a> BlockBuildPlan<'a> {
             head_number: head.number,
             unapplied_blocks,
             applied_log_index,
-            next_admission_id,
             overrides,
             settings,
             parent,

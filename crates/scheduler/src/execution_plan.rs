@@ -37,12 +37,9 @@ const HEAVY_CALL_NS_MIN: u64 = 20_000;
 /// The leader's time to receive, decode and validate the outcome of a transaction that another
 /// member executed, in nanoseconds.
 const REMOTE_OUTCOME_COST_NS: u64 = 4_000;
-/// The leader's assumed time per transaction of a block besides executing it, in nanoseconds. Other
-/// members cannot take this work over.
+/// The leader's assumed time per transaction besides executing it (admission, log, persistence), in
+/// nanoseconds. Other members cannot take this work over.
 const LEADER_OVERHEAD_PER_TX_NS: u64 = 6_000;
-/// The CPU time that the leader needs for each transaction that arrives, in nanoseconds: it checks,
-/// logs and replicates it, and later commits, stores and seals it.
-const LEADER_CPU_PER_ARRIVAL_NS: u64 = 50_000;
 /// When a block's execution must be distributed, the leader's other duties count as at most 1 /
 /// `LEADER_OVERHEAD_DIVISOR` of the block's run time.
 const LEADER_OVERHEAD_DIVISOR: u64 = 32;
@@ -176,8 +173,6 @@ pub struct ExecutionPlannerOptions<'a> {
     pub threads: usize,
     /// The rule by which the block's transactions are assigned to members.
     pub tx_placement: TxPlacementMode,
-    /// The number of transactions that this node has recently admitted per second, as the leader.
-    pub arrivals_per_second: u64,
 }
 
 /// The assignment of a block's transactions to the members that execute them.
@@ -188,9 +183,6 @@ pub struct DistributedExecutionPlan {
     pub tx_assignments: Vec<AssignedTxSubset>,
     /// The conflict group of each transaction.
     pub conflict_group_by_tx: Vec<TxConflictGroupSummary>,
-    /// The time that this node needs for the transactions that arrive while the block runs, in
-    /// nanoseconds.
-    pub reserved_ns: u64,
 }
 
 /// The group of conflicting transactions that a transaction was scheduled in.
@@ -282,15 +274,10 @@ impl ExecutionPlanner {
 
         let costs: Vec<PredictedTxCost> =
             transactions.iter().map(|tx| self.costs.predict(tx)).collect();
-        let mut estimate = BlockTimeEstimate::new(&costs, threads);
+        let estimate = BlockTimeEstimate::new(&costs, threads);
         let mut workers = options.workers.to_vec();
-        let mut arrivals_ns = 0;
         let reserved_ns = if mode == TxPlacementMode::IfFaster {
             estimate.check_speedup_possible()?;
-            let work_ns = estimate.work_ns / threads;
-            arrivals_ns = self.time_for_arrivals_ns(options.arrivals_per_second, work_ns, threads);
-            // More than a follower's share would not change the placement.
-            estimate.add_leader_overhead(arrivals_ns.min(work_ns / (workers.len() as u64 - 1)));
             estimate.leader_overhead_ns
         } else {
             for worker in &mut workers {
@@ -318,19 +305,7 @@ impl ExecutionPlanner {
                 !placement.plan.tx_assignments.is_empty()
             }
         };
-        if !is_useful {
-            return Err(LocalExecutionReason::NoSpeedup);
-        }
-        Ok(DistributedExecutionPlan { reserved_ns: arrivals_ns, ..placement.plan })
-    }
-
-    /// Returns the part of `period_ns` that a leader with `threads` threads spends on the
-    /// transactions that arrive.
-    fn time_for_arrivals_ns(&self, arrivals_per_second: u64, period_ns: u64, threads: u64) -> u64 {
-        const SECOND_NS: u64 = 1_000_000_000;
-        let arrival_ns = self.costs.wall_ns(LEADER_CPU_PER_ARRIVAL_NS) / threads;
-        let busy_ns = arrivals_per_second.saturating_mul(arrival_ns).min(SECOND_NS);
-        (u128::from(period_ns) * u128::from(busy_ns) / u128::from(SECOND_NS)) as u64
+        if is_useful { Ok(placement.plan) } else { Err(LocalExecutionReason::NoSpeedup) }
     }
 
     /// Assigns the transactions of a second round to members, if that is faster than running them
@@ -340,7 +315,7 @@ impl ExecutionPlanner {
         transactions: &[Transaction],
         workers: &[AvailableExecutorNode],
         threads: usize,
-    ) -> Option<DistributedExecutionPlan> {
+    ) -> Option<Vec<AssignedTxSubset>> {
         let threads = threads.max(1) as u64;
         let costs_ns: Vec<u64> = transactions.iter().map(|tx| self.cost_ns(tx)).collect();
         let work_ns: u64 = costs_ns.iter().sum();
@@ -365,7 +340,7 @@ impl ExecutionPlanner {
         if !saves_enough_time(path_ns, work_ns / threads) {
             return None;
         }
-        Some(placement.plan)
+        Some(placement.plan.tx_assignments)
     }
 
     /// Returns whether searching a distributed block for stale outcomes that a second round could
@@ -561,12 +536,6 @@ impl BlockTimeEstimate {
 
         let local_ns = work_ns / threads + leader_overhead_ns;
         Self { work_ns, leader_overhead_ns, local_ns, saved_ns_max: saved.sum(), stale_ns }
-    }
-
-    /// Adds work that the leader has whether or not it distributes the block.
-    const fn add_leader_overhead(&mut self, overhead_ns: u64) {
-        self.leader_overhead_ns += overhead_ns;
-        self.local_ns += overhead_ns;
     }
 
     /// Declines to distribute a block that no assignment to members could make faster, before its

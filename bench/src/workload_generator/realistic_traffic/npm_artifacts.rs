@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use serde::Deserialize;
 use std::{
     collections::BTreeMap,
-    env, fs,
+    env, fmt, fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -19,6 +19,16 @@ const UNISWAP_V3_PERIPHERY_PACKAGE: &str = "@uniswap/v3-periphery@1.4.4";
 const OPENZEPPELIN_PACKAGE: &str = "@openzeppelin/contracts@4.9.6";
 const SAFE_PACKAGE: &str = "@safe-global/safe-contracts@1.4.1";
 const ACCOUNT_ABSTRACTION_PACKAGE: &str = "@account-abstraction/contracts@0.7.0";
+
+/// The context of an error that says that an npm package could not be installed.
+#[derive(Debug)]
+pub(crate) struct ContractInstallError(String);
+
+impl fmt::Display for ContractInstallError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "cannot install {}", self.0)
+    }
+}
 
 /// A third-party contract whose compiled bytecode comes from an npm package.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,7 +108,7 @@ impl CompiledContract {
         if !folder.is_dir() {
             format.print_progress(format_args!("installing {package} into {}", folder.display()));
             install_npm_package(package, &folder)
-                .with_context(|| format!("cannot install {package}"))?;
+                .with_context(|| ContractInstallError(package.to_owned()))?;
         }
 
         let damaged =

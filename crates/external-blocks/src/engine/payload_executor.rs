@@ -115,7 +115,6 @@ impl PayloadExecutor {
         availability: ParentStateAvailability,
         state: &dyn StateReader,
     ) -> Result<ExecutedBlock, ExecutionError> {
-        self.chain.wait_for_persister();
         prefetch_accounts(&self.chain.store, &block.transactions[early_outcomes.len()..]);
         let run = BlockRun { early_outcomes, ..BlockRun::whole(block) };
         let sharing = availability.sharing(block.header);

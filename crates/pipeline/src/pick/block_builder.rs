@@ -201,7 +201,6 @@ impl BlockBuilder {
             fee_recipient: attributes.fee_recipient,
             gas_limit: attributes.gas_limit,
             pool_log_index: plan.applied_log_index,
-            next_admission_id: plan.next_admission_id,
             admission_ids: plan.admission_ids()[..block.transactions.len()].to_vec(),
             predicted_slots: Vec::new(),
         };

@@ -83,13 +83,8 @@ fn plan(
     tx_placement: TxPlacementMode,
     threads: usize,
 ) -> Result<DistributedExecutionPlan, LocalExecutionReason> {
-    let options = ExecutionPlannerOptions {
-        partition_map: &map_of(workers),
-        workers,
-        threads,
-        tx_placement,
-        arrivals_per_second: 0,
-    };
+    let options =
+        ExecutionPlannerOptions { partition_map: &map_of(workers), workers, threads, tx_placement };
     planner.plan(transactions, options)
 }
 
@@ -196,7 +191,6 @@ fn group_sizes_by(planner: &ExecutionPlanner, block: &[Transaction]) -> Vec<u32>
         workers,
         threads: 1,
         tx_placement: TxPlacementMode::ByPartition,
-        arrivals_per_second: 0,
     };
     let plan = planner.plan(&all, options).unwrap();
     plan.conflict_group_by_tx[..block.len()].iter().map(|group| group.tx_count).collect()

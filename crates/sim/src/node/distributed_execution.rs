@@ -132,7 +132,6 @@ impl SimulatedNode {
             fee_recipient: attributes.fee_recipient,
             gas_limit: attributes.gas_limit,
             pool_log_index: plan.applied_log_index,
-            next_admission_id: plan.next_admission_id,
             admission_ids: plan.admission_ids().to_vec(),
             predicted_slots: Vec::new(),
         });

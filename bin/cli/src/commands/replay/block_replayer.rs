@@ -322,7 +322,6 @@ impl BlockReplayer {
             workers,
             threads: 1,
             tx_placement: TxPlacementMode::Balanced,
-            arrivals_per_second: 0,
         };
         let plan = self.planner.lock().plan(input.transactions, options);
         let mut planned = vec![Vec::new(); self.executor_count];

@@ -36,7 +36,6 @@ pub(super) fn work(term: u64, height: u64, count: u64) -> BlockToExecute {
         fee_recipient: Address::ZERO,
         gas_limit: 30_000_000,
         pool_log_index: 3,
-        next_admission_id: PoolAdmissionId(10_000),
         admission_ids: (0..count).map(|id| PoolAdmissionId(100 + id)).collect(),
         predicted_slots: Vec::new(),
     });
