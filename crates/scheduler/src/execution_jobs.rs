@@ -27,7 +27,6 @@
 //! [`WORK_UNIT_PARENT_BLOCK_TIMEOUT_MS`](limits::WORK_UNIT_PARENT_BLOCK_TIMEOUT_MS) after this node
 //! has run its last share and its reserved time is over, provided that the timer fires on time.
 
-mod arrival_rate;
 pub(crate) mod block_execution;
 mod cost_correction;
 mod job_state;
@@ -47,7 +46,6 @@ use crate::{
     },
 };
 use alloy_primitives::{B256, Bytes};
-use arrival_rate::ArrivalRate;
 use block_execution::DistributedBlock;
 use blockraft_primitives::{NodeId, limits};
 use cost_correction::CostCorrection;
@@ -242,7 +240,6 @@ pub struct ExecutionJobTracker {
     closed_jobs: VecDeque<DistributedExecutionJob>,
     next_job: u64,
     correction: CostCorrection,
-    arrival_rate: ArrivalRate,
     /// Height of the last block that this node has applied.
     applied_height: u64,
     /// Mean time that distributed execution waited for this node to apply the block's parent, in
@@ -283,7 +280,6 @@ impl ExecutionJobTracker {
             closed_jobs: VecDeque::new(),
             next_job: 0,
             correction: CostCorrection::default(),
-            arrival_rate: ArrivalRate::default(),
             applied_height: 0,
             parent_wait_us: 0,
             mismatch_evidence: VecDeque::new(),
@@ -434,8 +430,8 @@ impl ExecutionJobTracker {
 
     /// Starts the distributed execution of a block that was split into shares of transactions. Each
     /// share comes with its planned member and its predicted cost on this node in microseconds; at
-    /// least one share, possibly empty, is for this node, which needs `reserved_us` for arriving
-    /// transactions. The caller then calls [`Self::close_or_set_timer`].
+    /// least one share, possibly empty, is for this node, which needs `reserved_us` for its other
+    /// duties. The caller then calls [`Self::close_or_set_timer`].
     fn start_job(
         &mut self,
         now: MonotonicMicros,

@@ -40,6 +40,15 @@ const REMOTE_OUTCOME_COST_NS: u64 = 4_000;
 /// The leader's assumed time per transaction besides executing it (admission, log, persistence), in
 /// nanoseconds. Other members cannot take this work over.
 const LEADER_OVERHEAD_PER_TX_NS: u64 = 6_000;
+/// The CPU time that the leader needs for a transaction of its pool and that no follower can take
+/// over, in nanoseconds: it checks, logs, replicates, commits and stores it.
+const LEADER_DUTY_PER_TX_NS: u64 = 40_000;
+/// The fewest workers among which the leader gets time for those duties. Two followers would need
+/// as much longer as it saves.
+const RESERVING_WORKER_COUNT_MIN: usize = 4;
+/// The most of a follower's share that is placed on the leader as other work, in percent. The
+/// leader then still runs a few transactions, from which it learns their costs.
+const RESERVED_SHARE_PERCENT_MAX: u64 = 87;
 /// When a block's execution must be distributed, the leader's other duties count as at most 1 /
 /// `LEADER_OVERHEAD_DIVISOR` of the block's run time.
 const LEADER_OVERHEAD_DIVISOR: u64 = 32;
@@ -173,6 +182,8 @@ pub struct ExecutionPlannerOptions<'a> {
     pub threads: usize,
     /// The rule by which the block's transactions are assigned to members.
     pub tx_placement: TxPlacementMode,
+    /// Whether this node builds the block from its pool, and so has a leader's other duties.
+    pub is_pool_block: bool,
 }
 
 /// The assignment of a block's transactions to the members that execute them.
@@ -183,6 +194,8 @@ pub struct DistributedExecutionPlan {
     pub tx_assignments: Vec<AssignedTxSubset>,
     /// The conflict group of each transaction.
     pub conflict_group_by_tx: Vec<TxConflictGroupSummary>,
+    /// The time that the plan leaves the leader for its other duties, in nanoseconds.
+    pub duty_ns: u64,
 }
 
 /// The group of conflicting transactions that a transaction was scheduled in.
@@ -274,10 +287,20 @@ impl ExecutionPlanner {
 
         let costs: Vec<PredictedTxCost> =
             transactions.iter().map(|tx| self.costs.predict(tx)).collect();
-        let estimate = BlockTimeEstimate::new(&costs, threads);
+        let mut estimate = BlockTimeEstimate::new(&costs, threads);
         let mut workers = options.workers.to_vec();
+        let mut duty_ns = 0;
         let reserved_ns = if mode == TxPlacementMode::IfFaster {
             estimate.check_speedup_possible()?;
+            if options.is_pool_block && workers.len() >= RESERVING_WORKER_COUNT_MIN {
+                // Waiting for the followers must not take longer than running the block here.
+                let all_duties_ns = self.costs.wall_ns(costs.len() as u64 * LEADER_DUTY_PER_TX_NS);
+                duty_ns = all_duties_ns.min(estimate.work_ns) / threads;
+                let share_ns = estimate.work_ns / threads / (workers.len() as u64 - 1);
+                estimate.raise_leader_overhead(
+                    duty_ns.min(share_ns / 100 * RESERVED_SHARE_PERCENT_MAX),
+                );
+            }
             estimate.leader_overhead_ns
         } else {
             for worker in &mut workers {
@@ -305,7 +328,10 @@ impl ExecutionPlanner {
                 !placement.plan.tx_assignments.is_empty()
             }
         };
-        if is_useful { Ok(placement.plan) } else { Err(LocalExecutionReason::NoSpeedup) }
+        if !is_useful {
+            return Err(LocalExecutionReason::NoSpeedup);
+        }
+        Ok(DistributedExecutionPlan { duty_ns, ..placement.plan })
     }
 
     /// Assigns the transactions of a second round to members, if that is faster than running them
@@ -315,7 +341,7 @@ impl ExecutionPlanner {
         transactions: &[Transaction],
         workers: &[AvailableExecutorNode],
         threads: usize,
-    ) -> Option<Vec<AssignedTxSubset>> {
+    ) -> Option<DistributedExecutionPlan> {
         let threads = threads.max(1) as u64;
         let costs_ns: Vec<u64> = transactions.iter().map(|tx| self.cost_ns(tx)).collect();
         let work_ns: u64 = costs_ns.iter().sum();
@@ -340,7 +366,7 @@ impl ExecutionPlanner {
         if !saves_enough_time(path_ns, work_ns / threads) {
             return None;
         }
-        Some(placement.plan.tx_assignments)
+        Some(placement.plan)
     }
 
     /// Returns whether searching a distributed block for stale outcomes that a second round could
@@ -536,6 +562,14 @@ impl BlockTimeEstimate {
 
         let local_ns = work_ns / threads + leader_overhead_ns;
         Self { work_ns, leader_overhead_ns, local_ns, saved_ns_max: saved.sum(), stale_ns }
+    }
+
+    /// Raises the leader's time for other work, which it needs whether or not it distributes the
+    /// block, to at least `overhead_ns`.
+    const fn raise_leader_overhead(&mut self, overhead_ns: u64) {
+        let added_ns = overhead_ns.saturating_sub(self.leader_overhead_ns);
+        self.leader_overhead_ns += added_ns;
+        self.local_ns += added_ns;
     }
 
     /// Declines to distribute a block that no assignment to members could make faster, before its

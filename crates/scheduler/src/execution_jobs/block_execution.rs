@@ -60,8 +60,6 @@ pub struct PoolBlockBuildParams {
     pub gas_limit: u64,
     /// Index of a Raft log entry after which every member's pool holds the transactions to execute.
     pub pool_log_index: u64,
-    /// The id that the pool gives to its next transaction. Its growth shows the leader's load.
-    pub next_admission_id: PoolAdmissionId,
     /// The pool sequence numbers of the block's transactions.
     pub admission_ids: Vec<PoolAdmissionId>,
     /// In a second round, the encoded slots that each transaction is predicted to read; otherwise
@@ -158,7 +156,7 @@ impl ExecutionJobTracker {
         let is_by_partition = self.assigns_by_partition(&work);
         let target = work.target();
 
-        let plan = match self.plan_shares(now, &work) {
+        let plan = match self.plan_shares(&work) {
             Ok(plan) => plan,
             Err(reason) => {
                 let may_probe = match reason {
@@ -229,7 +227,7 @@ impl ExecutionJobTracker {
         plan: DistributedExecutionPlan,
         commands: &mut Vec<ExecutionJobCommand>,
     ) {
-        let DistributedExecutionPlan { tx_assignments: shares, reserved_ns, .. } = plan;
+        let DistributedExecutionPlan { tx_assignments: shares, duty_ns, .. } = plan;
         // This node always gets a share, which may be empty because it has other duties.
         let has_local_share = shares.iter().any(|share| share.node == self.node);
         let empty = (!has_local_share).then(|| (self.node, Vec::new(), 0));
@@ -237,7 +235,7 @@ impl ExecutionJobTracker {
 
         let target = work.target();
         let block = DistributedBlock { source: work.source, transactions: work.transactions };
-        self.start_job(now, target, block, shares.chain(empty), reserved_ns / 1000, commands);
+        self.start_job(now, target, block, shares.chain(empty), duty_ns / 1000, commands);
     }
 
     /// Returns whether the committer must record the writes of the block that was just distributed.
@@ -289,17 +287,9 @@ impl ExecutionJobTracker {
     /// or has an outstanding work unit of an earlier block, owns no partitions.
     fn plan_shares(
         &mut self,
-        now: MonotonicMicros,
         work: &BlockToExecute,
     ) -> Result<DistributedExecutionPlan, LocalExecutionReason> {
         self.groups.clear();
-        let arrivals_per_second = match &work.source {
-            ExecutionJobBlockSource::Pool(block) => {
-                self.arrival_rate.measure(now, block.next_admission_id)
-            }
-            ExecutionJobBlockSource::Payload(_) => 0,
-        };
-
         let is_by_partition = self.assigns_by_partition(work);
         let mut workers = match self.available_workers(work.term(), work.height) {
             Err(LocalExecutionReason::NoPeerAvailable) if is_by_partition => {
@@ -333,7 +323,7 @@ impl ExecutionJobTracker {
             workers: &workers,
             threads: self.threads,
             tx_placement,
-            arrivals_per_second,
+            is_pool_block: work.term().is_some(),
         };
         let mut plan = self.planner.plan(&work.transactions, options)?;
         self.groups = std::mem::take(&mut plan.conflict_group_by_tx);

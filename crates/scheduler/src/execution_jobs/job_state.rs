@@ -39,8 +39,8 @@ pub(super) struct DistributedExecutionJob {
     reserved_time: ReservedTime,
 }
 
-/// The time that the plan leaves this node for arriving transactions. Until it is over, this node
-/// takes over no share of another member.
+/// The time that the plan leaves this node for its other duties. Until it is over, this node takes
+/// over no share of another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ReservedTime {
     /// It begins when this node has run its own shares, and lasts for these microseconds.
@@ -153,7 +153,7 @@ impl DistributedExecutionJob {
         unit.job == self.id && unit.fence == self.fence
     }
 
-    /// Reserves `micros` for arriving transactions, but no more than a member has for a share.
+    /// Reserves `micros` for this node's other duties, but no more than a member has for a share.
     pub(super) fn reserve_time(&mut self, micros: u64) {
         self.reserved_time = match micros.min(WORK_UNIT_ESTIMATE_US_MAX) {
             0 => ReservedTime::Over,
@@ -161,13 +161,15 @@ impl DistributedExecutionJob {
         };
     }
 
-    /// Begins the reserved time if this node has run its own shares, and ends it once it has passed
-    /// or no share is waiting.
+    /// Begins the reserved time if this node has run its own shares, and ends it once it has
+    /// passed, no share is waiting, or no member is at work that could take one.
     pub(super) fn update_reserved_time(&mut self, node: NodeId, now: MonotonicMicros) {
         let has_own_work =
             self.running_local_count() > 0 || self.next_share_for(node, false).is_some();
+        let can_members_take_over = self.next_share_for(node, true).is_some()
+            && self.shares.iter().any(TrackedWorkShare::is_awaited);
         self.reserved_time = match self.reserved_time {
-            _ if self.next_share_for(node, true).is_none() => ReservedTime::Over,
+            _ if !can_members_take_over => ReservedTime::Over,
             ReservedTime::Pending(micros) if !has_own_work => {
                 ReservedTime::RunningUntil(now.add_micros(micros))
             }

@@ -4,8 +4,8 @@
 //! one at a time. A fast member therefore does more, regardless of the plan, while a late or
 //! stopped member holds few shares and gets no more until it responds.
 //!
-//! Only the leader can admit transactions. After its own shares, it therefore leaves the others to
-//! its followers for the time that the plan has reserved for that.
+//! A leader has more to do than its followers. After its own shares, it therefore leaves the others
+//! to them for the time that the plan has reserved for its other duties.
 
 use super::{ExecutionJobCommand, ExecutionJobId, ExecutionJobTracker, MonotonicMicros};
 use crate::remote_work_unit::WorkUnitId;
@@ -50,7 +50,7 @@ impl ExecutionJobTracker {
         let Some(open) = &mut self.open_job else { return };
         open.on_member_free(member, now);
         self.assign_shares(now, member, true, commands);
-        self.continue_after_reserved_time(now, commands);
+        self.recheck_reserved_time(now, commands);
         self.close_or_set_timer(commands);
     }
 
@@ -110,23 +110,23 @@ impl ExecutionJobTracker {
         }
     }
 
-    /// Ends this node's reserved time if it has passed, and reassigns the shares of members that
-    /// have missed their deadlines.
+    /// Reassigns the shares of members that have missed their deadlines, and ends this node's
+    /// reserved time if it has passed.
     pub(super) fn on_timer(
         &mut self,
         now: MonotonicMicros,
         commands: &mut Vec<ExecutionJobCommand>,
     ) {
-        self.continue_after_reserved_time(now, commands);
         let Some(open) = &self.open_job else { return };
         for share in open.late_members(now).into_values().flatten() {
             self.reassign_share(now, share, commands);
         }
+        self.recheck_reserved_time(now, commands);
         self.close_or_set_timer(commands);
     }
 
-    /// Continues this node's work if its reserved time has just ended.
-    fn continue_after_reserved_time(
+    /// Ends this node's reserved time if its purpose is gone, and then continues its work.
+    fn recheck_reserved_time(
         &mut self,
         now: MonotonicMicros,
         commands: &mut Vec<ExecutionJobCommand>,
@@ -150,6 +150,7 @@ impl ExecutionJobTracker {
         let has_no_unit = job.end_attempt(unit);
         if is_open && has_no_unit {
             self.reassign_share(now, unit.share, commands);
+            self.recheck_reserved_time(now, commands);
             self.close_or_set_timer(commands);
         }
     }

@@ -83,8 +83,13 @@ fn plan(
     tx_placement: TxPlacementMode,
     threads: usize,
 ) -> Result<DistributedExecutionPlan, LocalExecutionReason> {
-    let options =
-        ExecutionPlannerOptions { partition_map: &map_of(workers), workers, threads, tx_placement };
+    let options = ExecutionPlannerOptions {
+        partition_map: &map_of(workers),
+        workers,
+        threads,
+        tx_placement,
+        is_pool_block: false,
+    };
     planner.plan(transactions, options)
 }
 
@@ -191,6 +196,7 @@ fn group_sizes_by(planner: &ExecutionPlanner, block: &[Transaction]) -> Vec<u32>
         workers,
         threads: 1,
         tx_placement: TxPlacementMode::ByPartition,
+        is_pool_block: true,
     };
     let plan = planner.plan(&all, options).unwrap();
     plan.conflict_group_by_tx[..block.len()].iter().map(|group| group.tx_count).collect()

@@ -105,7 +105,7 @@ impl TxGroupScheduler<'_> {
         let mut plan = DistributedExecutionPlan {
             tx_assignments: Vec::new(),
             conflict_group_by_tx: vec![TxConflictGroupSummary::default(); tx_count],
-            reserved_ns: 0,
+            duty_ns: 0,
         };
         let mut finish_ns = 0;
 

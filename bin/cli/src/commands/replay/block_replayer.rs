@@ -322,6 +322,7 @@ impl BlockReplayer {
             workers,
             threads: 1,
             tx_placement: TxPlacementMode::Balanced,
+            is_pool_block: false,
         };
         let plan = self.planner.lock().plan(input.transactions, options);
         let mut planned = vec![Vec::new(); self.executor_count];

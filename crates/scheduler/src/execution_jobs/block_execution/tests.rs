@@ -79,7 +79,7 @@ fn tracker(peers: &[NodeId]) -> ExecutionJobTracker {
     tracker
 }
 
-/// Maximum time for which a job stays open after the leader has finished its shares.
+/// Maximum time for which a job stays open after the leader's shares and reserved time.
 pub(super) const JOB_OPEN_US_MAX: u64 = 2
     * (limits::WORK_UNIT_HEDGE_DELAY_US_MAX
         + limits::WORK_UNIT_ESTIMATE_US_MAX
@@ -533,5 +533,6 @@ fn idle_member_steals_remaining_execution_tasks() {
 
 mod partition_owners;
 mod property;
+mod reserved_time;
 mod second_round;
 mod slow_workers;

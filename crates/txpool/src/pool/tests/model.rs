@@ -1,4 +1,4 @@
-//! Random histories of a pool with blocks in flight. A leader and a follower apply the same entries.
+//! Random histories of a pool with blocks in flight. Two members apply the same entries.
 
 use super::*;
 use proptest::prelude::*;

@@ -11,6 +11,7 @@ use crate::{
     },
 };
 use alloy_primitives::Bytes;
+use blockraft_primitives::limits;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -215,11 +216,14 @@ impl SchedulerSimulation {
 
     /// Finishes the leader's own shares, then waits for missing results until the job's deadline.
     fn finish_job(&mut self) {
-        while self.open.as_ref().is_some_and(|open| !open.running_shares.is_empty()) {
-            self.advance_time(1_000);
-            self.finish_local_share(0, 1_000);
+        // The leader takes over further shares once its reserved time has passed.
+        for wait_us in [limits::WORK_UNIT_ESTIMATE_US_MAX, JOB_OPEN_US_MAX] {
+            while self.open.as_ref().is_some_and(|open| !open.running_shares.is_empty()) {
+                self.advance_time(1_000);
+                self.finish_local_share(0, 1_000);
+            }
+            self.advance_time(wait_us);
         }
-        self.advance_time(JOB_OPEN_US_MAX);
         assert!(self.open.is_none(), "open for ever");
     }
 
