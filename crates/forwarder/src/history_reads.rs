@@ -2,8 +2,8 @@
 //! members that retain more. They travel over HTTP, also for a client's WebSocket.
 //!
 //! A repeated read demands the shown position like any other, and a repeated poll starts from the
-//! same cursor. The first response stands only if no member with more history is in sync, and
-//! never in place of a primary that has more: dividing a read must not make it go back.
+//! same cursor. The first response stands only if no member with more history is in sync. If a
+//! primary with more history is lost during the repetition, the calls fail instead.
 
 use super::{
     FAILOVER_BACKOFF, FAILOVER_TIMEOUT, NO_MEMBER_MESSAGE,
