@@ -222,6 +222,7 @@ impl EngineApiTask {
         let UnvalidatedPayloadBlock { hash, block, .. } = payload;
         let parent = block.header.parent_hash;
         let number = block.header.number;
+        self.chain.wait_for_persister();
         for _ in 0..HEAD_RACE_ATTEMPT_COUNT_MAX {
             let unwind_count = self.chain.store.unwind_count();
             let head = self.chain.store.head();

@@ -6,7 +6,7 @@ use blockraft_primitives::{StateReadError, Transaction};
 use blockraft_txpool::{PrecheckedTxBatch, TransactionPool};
 
 impl ReplicatedChain {
-    /// Prefetches the senders of transactions, if the page cache is cold.
+    /// Prefetches the senders of transactions, if the state is cold.
     pub(crate) fn prefetch_senders(&self, transactions: &[Transaction]) {
         prefetch::prefetch_senders(&self.store, transactions);
     }

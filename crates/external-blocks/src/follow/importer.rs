@@ -240,6 +240,7 @@ impl<'a> UpstreamBlockImporter<'a> {
             committed_ancestor: (parent.number, parent.hash),
             payloads: Vec::new(),
         };
+        self.service.chain.wait_for_persister();
         for fetched in blocks.iter().take_while(|_| !self.spawner.shutdown.is_cancelled()) {
             if let Some(obstacle) = self.engine.extend_branch(&mut branch, fetched)? {
                 let block =

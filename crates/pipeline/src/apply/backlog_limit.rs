@@ -1,21 +1,22 @@
 //! Limits on the *backlog*: the changes that are applied, but not yet on disk.
 //!
-//! As it grows, the persister first begins a write, then a leader delays its blocks, and at last
-//! the member stops applying. The delay spreads a slow write over many blocks. A stop would make
-//! the member fall behind its cluster, and become unready.
+//! As it grows, the persister first begins a write, and at last the member stops applying. A cold
+//! state makes writes so slow that a member which stops would fall behind and become unready. The
+//! leader therefore delays its blocks before that, which spreads the wait over many of them. It
+//! knows only its own backlog, so a follower with a slower disk can still reach the limit.
 
 use crate::{chain::ReplicatedChain, clock::Stopwatch};
 use blockraft_primitives::limits::{
     UNPERSISTED_BLOCK_COUNT_MAX, UNPERSISTED_BYTES_MAX, UNPERSISTED_STATE_KEY_COUNT_MAX,
 };
-use blockraft_storage::PersistBacklog;
+use blockraft_storage::{PersistBacklog, is_state_cold};
 use std::time::Duration;
 
 /// Bytes of the trie's memory limit per key of a batch. A key stays in the trie until it is on
 /// disk, and takes up to 2 KiB there, so one batch can accumulate while another is written.
 const TRIE_BYTES_PER_BATCH_KEY: usize = 5 << 10;
 /// Number of changed keys that a batch may have regardless of the memory limit.
-const BATCH_KEY_COUNT_MIN: usize = 50_000;
+const BATCH_KEY_COUNT_MIN: usize = 10_000;
 /// The trie's memory limit divided by this is the limit on the memory of unpersisted changes.
 const BACKLOG_MEMORY_DIVISOR: usize = 2;
 /// The memory that unpersisted changes may use regardless of the trie's limit.
@@ -61,27 +62,28 @@ impl PersistBacklogLimit {
     /// Returns how long the next block waits for the persister. The delay grows from nothing at one
     /// batch and a quarter to [`BLOCK_DELAY_MAX`] at two batches.
     fn block_delay(self, backlog: PersistBacklog) -> Duration {
-        let first = self.batch_key_count + self.batch_key_count / 4;
-        let range = 2 * self.batch_key_count - first;
-        let excess = backlog.key_count.saturating_sub(first).min(range);
-        BLOCK_DELAY_MAX * excess as u32 / range as u32
+        let percent_by_keys = 100 * backlog.key_count / self.batch_key_count;
+        let percent_by_bytes = backlog.memory_bytes / (self.bytes_max / 200);
+        let excess_percent = percent_by_keys.max(percent_by_bytes).clamp(125, 200) - 125;
+        BLOCK_DELAY_MAX * excess_percent as u32 / 75
     }
 }
 
 impl ReplicatedChain {
-    /// Delays a new block while the persister is behind, for a second at most. Blocking.
+    /// Delays a new block while the persister is behind on a cold state, for a second at most.
+    /// Blocking.
     pub fn wait_for_persister(&self) {
         let limit = PersistBacklogLimit::new(self.trie.memory_bytes_max);
-        let stopwatch = Stopwatch::start();
-        let mut waited = Duration::ZERO;
-        while waited < limit.block_delay(self.store.unpersisted_backlog()) {
-            std::thread::sleep(BACKLOG_POLL_INTERVAL);
-            waited = stopwatch.elapsed();
+        let delay = || limit.block_delay(self.store.unpersisted_backlog());
+        if delay().is_zero() || !is_state_cold(0) {
+            return;
         }
 
-        if !waited.is_zero() {
-            stopwatch.record_stage("throttle");
+        let stopwatch = Stopwatch::start();
+        while stopwatch.elapsed() < delay() {
+            std::thread::sleep(BACKLOG_POLL_INTERVAL);
         }
+        stopwatch.record_stage("throttle");
     }
 }
 
@@ -100,22 +102,25 @@ mod tests {
             assert!(!limit.has_capacity(backlog(expected)));
             assert!(!limit.is_batch_full(backlog(expected / 2)));
             assert!(limit.is_batch_full(backlog(expected / 2 + 1)));
+            assert_eq!(limit.block_delay(backlog(expected / 2)), Duration::ZERO);
+            assert_eq!(limit.block_delay(backlog(expected)), BLOCK_DELAY_MAX);
         }
     }
 
     #[test]
     fn growing_backlog_starts_a_write_then_delays_blocks_and_then_stops_applying() {
         for (trie_bytes, batch) in
-            [(8 << 20, 50_000), (5_000 << 20, 1_000_000), (500 << 20, 102_400)]
+            [(8 << 20, 10_000), (5_000 << 20, 1_000_000), (500 << 20, 102_400)]
         {
             let limit = PersistBacklogLimit::new(trie_bytes);
             let backlog = |key_count| PersistBacklog { key_count, ..Default::default() };
             assert!(!limit.is_batch_full(backlog(batch - 1)));
             assert!(limit.is_batch_full(backlog(batch)));
 
-            for (eighths, expected_ms) in [(0, 0), (10, 0), (13, 500), (16, 1_000), (99, 1_000)] {
-                let delay = limit.block_delay(backlog(batch * eighths / 8));
-                assert_eq!(delay.as_millis(), expected_ms, "{eighths} eighths of {batch}");
+            for (percent, expected_ms) in [(0, 0), (125, 0), (140, 200), (200, 1_000), (900, 1_000)]
+            {
+                let delay = limit.block_delay(backlog(batch * percent / 100));
+                assert_eq!(delay.as_millis(), expected_ms, "{percent} % of {batch}");
             }
             assert!(limit.has_capacity(backlog(2 * batch - 1)));
             assert!(!limit.has_capacity(backlog(UNPERSISTED_STATE_KEY_COUNT_MAX)));

@@ -160,13 +160,15 @@ impl PersistenceService {
                          is paused until you free disk space"
                     );
                     self.set_disk_full(true);
-                    self.wait_for_request(FULL_DISK_RETRY_DELAY);
+                    self.wait_for_stop(FULL_DISK_RETRY_DELAY);
                     continue;
                 }
                 Err(error) => return Err(error.into()),
             }
 
-            batching.record_write(since_last_write.elapsed());
+            if backlog.block_count > 0 {
+                batching.record_write(since_last_write.elapsed());
+            }
             self.set_disk_full(false);
             metrics::gauge!("blockraft_storage_backlog_blocks")
                 .set(store.unpersisted_backlog().block_count as f64);
@@ -199,6 +201,10 @@ impl PersistenceService {
         }
         state.check_backlog = false;
         state.stop
+    }
+
+    fn wait_for_stop(&self, timeout: Duration) {
+        self.request_signal.wait_while_for(&mut self.requests.lock(), |state| !state.stop, timeout);
     }
 
     /// Wakes the persister if the backlog fills a batch. The persister checks that again, because

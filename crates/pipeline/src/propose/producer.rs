@@ -432,10 +432,13 @@ impl BlockProducerTask {
         let guard = self.spawner.panic_guard("block building task");
         self.spawner.tasks.spawn_blocking(move || {
             let _guard = guard;
+            builder.chain.wait_for_persister();
             let built = build_replicable_block(&builder, &raft, &request);
             match &built {
                 Ok(_) => fitness.record_build_success(),
                 Err(_) if request.is_failure_expected(&*builder.chain) => {}
+                // Another leader may have moved the head since the request.
+                Err(_) if raft.status().borrow().term != request.proposer.term => {}
                 Err(error) => {
                     let should_log = fitness.record_build_failure(&request);
                     if should_log {
@@ -474,7 +477,6 @@ fn build_replicable_block(
     raft: &RaftNode,
     request: &BlockBuildRequest,
 ) -> Result<(BlockProposal, BlockBuildTimes), ChainError> {
-    builder.chain.wait_for_persister();
     let (proposal, times) = builder.build(request)?;
     let bytes = proposal.encoded_entry.len();
     // An instant block shares its entry with its batch. If it fails, an ordinary build follows.
