@@ -3,7 +3,7 @@
 
 use super::backlog_limit::PersistBacklogLimit;
 use crate::{clock::Stopwatch, error::ChainError, threads::lazy_thread_pool::start_thread_pool};
-use blockraft_storage::Store;
+use blockraft_storage::{PersistBacklog, Store};
 use parking_lot::{Condvar, Mutex};
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -130,6 +130,7 @@ impl PersistenceService {
             let stopping = self.wait_for_request(PERSIST_INTERVAL);
             let elapsed = since_last_write.elapsed();
             let backlog = store.unpersisted_backlog();
+            record_backlog(backlog);
             let is_batch_full = self.backlog_limit.is_batch_full(backlog);
             if !is_batch_full
                 && !stopping
@@ -170,8 +171,7 @@ impl PersistenceService {
                 batching.record_write(since_last_write.elapsed());
             }
             self.set_disk_full(false);
-            metrics::gauge!("blockraft_storage_backlog_blocks")
-                .set(store.unpersisted_backlog().block_count as f64);
+            record_backlog(store.unpersisted_backlog());
             self.persisted_signal.notify_all();
             if stopping {
                 return Ok(());
@@ -235,6 +235,10 @@ impl PersistenceService {
             self.persisted_signal.wait_for(&mut state, PERSIST_INTERVAL);
         }
     }
+}
+
+fn record_backlog(backlog: PersistBacklog) {
+    metrics::gauge!("blockraft_storage_backlog_blocks").set(backlog.block_count as f64);
 }
 
 #[cfg(test)]
