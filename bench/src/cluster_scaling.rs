@@ -22,7 +22,7 @@ use crate::{
     workload_sender::{SendWorkloadOptions, send_workload, send_workload_then},
 };
 use alloy_primitives::keccak256;
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use clap::Args;
 use nix::time::ClockId;
 use report::{ClusterScalingReport, CpuSpeedCalibration};
@@ -114,7 +114,7 @@ pub(crate) async fn run(
     );
     args.quotas.binary()?;
     if let Some(path) = &args.baseline {
-        ensure!(path.is_file(), "the program of --baseline, {}, does not exist", path.display());
+        ensure!(path.is_file(), "the program of --baseline, {}, is not a file", path.display());
         blockraft_binary(Some(path))?;
     }
 
@@ -132,7 +132,7 @@ async fn measure_scaling(
     let mut runs = Vec::new();
     for scheduled in &schedule {
         let ScheduledScalingRun { config, repetition, .. } = scheduled;
-        let run = bench.run_scheduled(scheduled).await;
+        let run = bench.run_with_stable_leader(scheduled).await;
         let run = run.with_context(|| format!("cannot measure {config}"))?;
         let place = format!("run {} of {}", runs.len() + 1, schedule.len());
         scenario.format.print_progress(format_args!("repetition {repetition}, {place}: {run}"));
@@ -166,6 +166,22 @@ impl<'a> ClusterScalingBenchmark<'a> {
         let workloads = args.workload_kinds().map(sign).collect::<anyhow::Result<_>>()?;
         let calibration = CpuSpeedCalibration::default();
         Ok(Self { args, scenario, quotas, workloads, calibration, run_number: 0 })
+    }
+
+    /// Performs one run, and repeats it once if the leader has changed: its CPU times would mix
+    /// both roles.
+    async fn run_with_stable_leader(
+        &mut self,
+        scheduled: &ScheduledScalingRun,
+    ) -> anyhow::Result<ClusterScalingRunResult> {
+        for _ in 0..2 {
+            let run = self.run_scheduled(scheduled).await?;
+            if !run.has_changed_leader {
+                return Ok(run);
+            }
+            self.scenario.format.print_progress("discarding a run in which the leader changed");
+        }
+        bail!("the leader changed in two runs: use a quiet machine, or raise --quota")
     }
 
     /// Performs one run. The machine's speed is measured before and after it, while no node runs.
@@ -296,11 +312,6 @@ impl<'a> ClusterScalingBenchmark<'a> {
 
         let cluster = &mut nodes.cluster;
         let (leader_after, _) = cluster.wait_for_leader(CLUSTER_SETTLE_TIMEOUT).await?;
-        ensure!(
-            leader_after == leader,
-            "the leader changed from {leader} to {leader_after}, which mixes the CPU times of both roles: \
-             repeat the run on a quiet machine, or raise --quota"
-        );
         let head = cluster.highest_head_number().await;
         verify_chain_agreement(cluster, head).await?;
 
@@ -313,6 +324,7 @@ impl<'a> ClusterScalingBenchmark<'a> {
             is_sharing_off: config.is_sharing_off,
             is_baseline_program: config.is_baseline_program,
             leader,
+            has_changed_leader: leader_after != leader,
             rate: sent.included_per_s,
             inclusion_rate: sent.included_per_s,
             cpu_us: sent.cpu.iter().map(|cpu| cpu.ms_per_tx * 1e3).collect(),

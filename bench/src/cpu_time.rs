@@ -34,6 +34,15 @@ pub(crate) fn precise_cpu_ms(pid: u32) -> Option<f64> {
     Some(time.tv_sec() as f64 * 1e3 + time.tv_nsec() as f64 / 1e6)
 }
 
+/// Returns the CPU time of each process in milliseconds, as precisely as the system allows.
+pub(crate) fn read_cpu_times_ms(pids: &[u32]) -> anyhow::Result<Vec<f64>> {
+    let read = |pid: &u32| match precise_cpu_ms(*pid) {
+        Some(ms) => Ok(ms),
+        None => Ok(process_cpu_ms(*pid)? as f64),
+    };
+    pids.iter().map(read).collect()
+}
+
 /// Parses the CPU time from the text of `/proc/PID/stat`. The command name in field 2 may contain
 /// spaces and brackets, so fields are counted from its last bracket.
 fn parse_proc_stat_cpu_ms(stat: &str) -> Option<u64> {

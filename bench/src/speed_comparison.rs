@@ -195,7 +195,7 @@ pub(crate) async fn run(args: &SpeedBenchArgs, format: BenchOutputFormat) -> any
         path: blockraft_binary(args.bin.as_deref())?,
     };
     if let Some(path) = &args.baseline {
-        ensure!(path.is_file(), "the program of --baseline, {}, does not exist", path.display());
+        ensure!(path.is_file(), "the program of --baseline, {}, is not a file", path.display());
         blockraft_binary(Some(path))?;
     }
     let others = [

@@ -5,7 +5,7 @@ pub(crate) mod connection_worker;
 pub(crate) mod report;
 
 use crate::{
-    cpu_time::process_cpu_ms,
+    cpu_time::read_cpu_times_ms,
     http_client::HttpEndpoint,
     stats::SampleSpread,
     stdout::BenchOutputFormat,
@@ -210,17 +210,13 @@ async fn run_phase<T: Send>(
             let ms = after - before;
             ProcessCpuUsage {
                 pid: *pid,
-                ms,
-                ms_per_tx: ms as f64 / (report.succeeded as f64).max(1.0),
+                ms: ms.round() as u64,
+                ms_per_tx: ms / (report.succeeded as f64).max(1.0),
             }
         })
         .collect();
     report.own_cpu = report.cpu.pop();
     Ok((report, output))
-}
-
-fn read_cpu_times_ms(pids: &[u32]) -> anyhow::Result<Vec<u64>> {
-    pids.iter().map(|pid| process_cpu_ms(*pid)).collect()
 }
 
 /// Sends a load with one worker per connection, and merges the workers' records.

@@ -3,11 +3,8 @@
 
 use super::scenario_genesis;
 use crate::{
-    cpu_time::{precise_cpu_ms, process_cpu_ms},
-    http_client::HttpEndpoint,
-    rpc::JsonRpcClient,
-    workload_file::SignedTx,
-    workload_generator::realistic_traffic::GeneratedTraffic,
+    cpu_time::read_cpu_times_ms, http_client::HttpEndpoint, rpc::JsonRpcClient,
+    workload_file::SignedTx, workload_generator::realistic_traffic::GeneratedTraffic,
 };
 use alloy_consensus::{TxEnvelope, transaction::Recovered};
 use alloy_eips::Decodable2718;
@@ -188,14 +185,6 @@ pub(crate) fn segment_bytes(datadir: &Path) -> u64 {
     let entries = fs::read_dir(datadir.join("chain/segments")).into_iter().flatten().flatten();
     let segments = entries.filter(|entry| entry.path().extension().is_some_and(|e| e == "blocks"));
     segments.filter_map(|entry| entry.metadata().ok()).map(|metadata| metadata.len()).sum()
-}
-
-fn read_cpu_times_ms(pids: &[u32]) -> anyhow::Result<Vec<f64>> {
-    let read = |pid: &u32| match precise_cpu_ms(*pid) {
-        Some(ms) => Ok(ms),
-        None => Ok(process_cpu_ms(*pid)? as f64),
-    };
-    pids.iter().map(read).collect()
 }
 
 fn decode_transaction(tx: &SignedTx) -> anyhow::Result<Transaction> {

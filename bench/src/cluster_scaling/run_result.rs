@@ -17,6 +17,9 @@ pub(crate) struct ClusterScalingRunResult {
     /// Whether the nodes ran the program of `--baseline`.
     pub(crate) is_baseline_program: bool,
     pub(crate) leader: u64,
+    /// Whether another member led at the end of the run.
+    #[serde(skip)]
+    pub(crate) has_changed_leader: bool,
     /// Transactions per second, including the time to persist and seal their blocks.
     pub(crate) rate: f64,
     /// Transactions per second until the last block.
