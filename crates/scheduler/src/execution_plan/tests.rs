@@ -339,7 +339,8 @@ fn second_round_is_expected_only_while_it_replaces_stale_outcomes() {
 fn second_round_is_distributed_only_if_that_is_faster() {
     let rows = [(5, 0, None), (90, 0, Some(3)), (90, 20_000_000, None)];
     for (count, overhead_ns, share_count) in rows {
-        let shares = heavy_planner().plan_second_round(&calls(count), &workers(3, overhead_ns), 1);
-        assert_eq!(shares.as_ref().map(Vec::len), share_count, "{count} calls, {overhead_ns} ns");
+        let plan = heavy_planner().plan_second_round(&calls(count), &workers(3, overhead_ns), 1);
+        let found = plan.map(|plan| plan.tx_assignments.len());
+        assert_eq!(found, share_count, "{count} calls, {overhead_ns} ns");
     }
 }
