@@ -13,15 +13,16 @@ use blockraft_storage::{PersistBacklog, is_state_cold};
 use std::time::Duration;
 
 /// Bytes of the trie's memory limit per key of a batch. A key stays in the trie until it is on
-/// disk, and takes up to 2 KiB there, so one batch can accumulate while another is written.
-const TRIE_BYTES_PER_BATCH_KEY: usize = 5 << 10;
+/// disk, and takes up to 2 KiB there, so three batches fit. Larger ones would write fewer pages,
+/// but lengthen a start after a crash.
+const TRIE_BYTES_PER_BATCH_KEY: usize = 8 << 10;
 /// Number of changed keys that a batch may have regardless of the memory limit.
 const BATCH_KEY_COUNT_MIN: usize = 10_000;
 /// The trie's memory limit divided by this is the limit on the memory of unpersisted changes.
 const BACKLOG_MEMORY_DIVISOR: usize = 2;
 /// The memory that unpersisted changes may use regardless of the trie's limit.
 const BACKLOG_BYTES_MIN: usize = 128 << 20;
-/// The longest delay of a block, which applies once the backlog holds two batches.
+/// The longest delay of a block, which applies once the backlog holds three batches.
 const BLOCK_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The interval at which a delayed block checks whether a write has ended.
 const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -40,7 +41,7 @@ impl PersistBacklogLimit {
         let keys = trie_memory_bytes / TRIE_BYTES_PER_BATCH_KEY;
         let bytes = trie_memory_bytes / BACKLOG_MEMORY_DIVISOR;
         Self {
-            batch_key_count: keys.clamp(BATCH_KEY_COUNT_MIN, UNPERSISTED_STATE_KEY_COUNT_MAX / 2),
+            batch_key_count: keys.clamp(BATCH_KEY_COUNT_MIN, UNPERSISTED_STATE_KEY_COUNT_MAX / 4),
             bytes_max: bytes.clamp(BACKLOG_BYTES_MIN, UNPERSISTED_BYTES_MAX),
         }
     }
@@ -60,12 +61,13 @@ impl PersistBacklogLimit {
     }
 
     /// Returns how long the next block waits for the persister. The delay grows from nothing at one
-    /// batch and a quarter to [`BLOCK_DELAY_MAX`] at two batches.
+    /// batch and a half to [`BLOCK_DELAY_MAX`] at three batches, or from half the limit in bytes to
+    /// that limit.
     fn block_delay(self, backlog: PersistBacklog) -> Duration {
-        let percent_by_keys = 100 * backlog.key_count / self.batch_key_count;
-        let percent_by_bytes = backlog.memory_bytes / (self.bytes_max / 200);
-        let excess_percent = percent_by_keys.max(percent_by_bytes).clamp(125, 200) - 125;
-        BLOCK_DELAY_MAX * excess_percent as u32 / 75
+        let percent_by_keys = 100 * backlog.key_count / (3 * self.batch_key_count);
+        let percent_by_bytes = backlog.memory_bytes / (self.bytes_max / 100);
+        let excess_percent = percent_by_keys.max(percent_by_bytes).clamp(50, 100) - 50;
+        BLOCK_DELAY_MAX * excess_percent as u32 / 50
     }
 }
 
@@ -109,20 +111,19 @@ mod tests {
 
     #[test]
     fn growing_backlog_starts_a_write_then_delays_blocks_and_then_stops_applying() {
-        for (trie_bytes, batch) in
-            [(8 << 20, 10_000), (5_000 << 20, 1_000_000), (500 << 20, 102_400)]
+        for (trie_bytes, batch) in [(8 << 20, 10_000), (5_000 << 20, 500_000), (500 << 20, 64_000)]
         {
             let limit = PersistBacklogLimit::new(trie_bytes);
             let backlog = |key_count| PersistBacklog { key_count, ..Default::default() };
             assert!(!limit.is_batch_full(backlog(batch - 1)));
             assert!(limit.is_batch_full(backlog(batch)));
 
-            for (percent, expected_ms) in [(0, 0), (125, 0), (140, 200), (200, 1_000), (900, 1_000)]
+            for (percent, expected_ms) in [(0, 0), (150, 0), (180, 200), (300, 1_000), (900, 1_000)]
             {
                 let delay = limit.block_delay(backlog(batch * percent / 100));
                 assert_eq!(delay.as_millis(), expected_ms, "{percent} % of {batch}");
             }
-            assert!(limit.has_capacity(backlog(2 * batch - 1)));
+            assert!(limit.has_capacity(backlog(3 * batch)));
             assert!(!limit.has_capacity(backlog(UNPERSISTED_STATE_KEY_COUNT_MAX)));
         }
     }

@@ -1,5 +1,6 @@
 //! The store as the source of trie nodes, and the sink that writes their records.
 
+use super::stale_key_read_ahead::{HashedKey, StaleKeyReadAhead};
 use crate::{error::ChainError, prefetch::prefetch_changed_keys};
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::{Account, StateDiff, StateReadError};
@@ -11,6 +12,7 @@ use parking_lot::Mutex;
 use std::{
     collections::BTreeSet,
     fmt,
+    ops::RangeInclusive,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -31,6 +33,7 @@ pub(super) struct StoredTrieSource {
     /// When set, makes every further read fail.
     pub(super) is_cancelled: Arc<AtomicBool>,
     pub(super) before_read: Option<TrieReadHook>,
+    read_ahead: Option<StaleKeyReadAhead>,
     /// The first error of the store; the trie passes on only its text.
     first_error: Mutex<Option<StateReadError>>,
 }
@@ -48,6 +51,7 @@ impl StoredTrieSource {
             stale_keys,
             is_cancelled: Arc::default(),
             before_read: None,
+            read_ahead: None,
             first_error: Mutex::default(),
         }
     }
@@ -61,6 +65,11 @@ impl StoredTrieSource {
     /// evicts only nodes that the flat state and the table can restore.
     pub(super) fn latest_persisted(store: &TrieStore) -> Self {
         Self::at_block(store, u64::MAX, Arc::new(vec![Some(BTreeSet::new()); 256]))
+    }
+
+    /// Makes the source request the pages around its stale keys in batches.
+    pub(super) fn with_read_ahead(self) -> Self {
+        Self { read_ahead: Some(StaleKeyReadAhead::new(&self.stale_keys)), ..self }
     }
 
     /// Converts a trie error, preferring the storage error that caused it if there is one.
@@ -92,6 +101,12 @@ impl StoredTrieSource {
             Ok(built)
         };
         load().map_err(|error| self.to_chain_error(error))
+    }
+
+    fn read_ahead_of(&self, account: Option<B256>, from: B256, to: B256) {
+        if let Some(read_ahead) = &self.read_ahead {
+            read_ahead.before_read(&self.store, key_range(account, from, to));
+        }
     }
 
     /// Runs a read unless the request was cancelled, and records the first error.
@@ -126,6 +141,7 @@ impl TrieNodeSource for StoredTrieSource {
         to: B256,
         visit: &mut dyn FnMut(B256, Account, bool) -> bool,
     ) -> Result<(), TrieError> {
+        self.read_ahead_of(None, from, to);
         self.read_unless_cancelled(|| self.store.visit_accounts(self.block_number, from, to, visit))
     }
 
@@ -136,6 +152,7 @@ impl TrieNodeSource for StoredTrieSource {
         to: B256,
         visit: &mut dyn FnMut(B256, U256) -> bool,
     ) -> Result<(), TrieError> {
+        self.read_ahead_of(Some(account), from, to);
         self.read_unless_cancelled(|| {
             self.store.visit_slots(self.block_number, account, from, to, visit)
         })
@@ -151,16 +168,21 @@ impl TrieNodeSource for StoredTrieSource {
     }
 
     fn has_stale_keys(&self, account: Option<B256>, from: B256, to: B256) -> bool {
-        let range = match account {
-            Some(account) => (account, Some(from))..=(account, Some(to)),
-            None => (from, None)..=(to, Some(B256::repeat_byte(0xff))),
-        };
         let keys = self.stale_keys[usize::from(account.unwrap_or(from)[0])].as_ref();
-        keys.is_none_or(|keys| keys.range(range).next().is_some())
+        keys.is_none_or(|keys| keys.range(key_range(account, from, to)).next().is_some())
     }
 
     fn prefetch(&self, diff: &StateDiff) {
         prefetch_changed_keys(&self.store, diff);
+    }
+}
+
+/// Returns the state keys of an account's slots in an inclusive range, or without an account those
+/// of the accounts in it and of their slots.
+fn key_range(account: Option<B256>, from: B256, to: B256) -> RangeInclusive<HashedKey> {
+    match account {
+        Some(account) => (account, Some(from))..=(account, Some(to)),
+        None => (from, None)..=(to, Some(B256::repeat_byte(0xff))),
     }
 }
 

@@ -83,7 +83,8 @@ fn load_all_partitions(
     let mut stale = trie_store.stale_keys(head.number, STALE_KEY_COUNT_MAX, &|| false)?;
     suspect.iter().for_each(|prefix| stale[usize::from(prefix)] = None);
     let rebuilt = stale.iter().filter(|keys| keys.is_none()).count();
-    let source = StoredTrieSource::at_block(trie_store, head.number, Arc::new(stale));
+    let source =
+        StoredTrieSource::at_block(trie_store, head.number, Arc::new(stale)).with_read_ahead();
     let budget = TrieMemoryBudget::new(budget_bytes);
     let writer = TrieRecordWriter::new(table);
     let stopwatch = Stopwatch::start();

@@ -10,7 +10,7 @@ use crate::{
     },
     store::database::GenerationDatabase,
 };
-use alloy_primitives::{Address, U256};
+use alloy_primitives::{Address, B256, U256};
 use rayon::prelude::*;
 
 /// The most page cache that one batch may fill. Further pages could evict its first ones.
@@ -36,9 +36,14 @@ impl TrieStore {
     /// Requests the pages from which a trie reloads its evicted nodes above `keys`. A large batch
     /// runs on the caller's rayon pool.
     pub fn prefetch_paths(&self, keys: &[StateKey]) {
-        hash_and_sort(keys).par_chunks(CHUNK_KEY_COUNT).for_each(|keys| {
-            count_requested_pages(1, || self.database.prefetch(keys, StateShard::prefetch_paths));
-        });
+        hash_and_sort(keys)
+            .par_chunks(CHUNK_KEY_COUNT)
+            .for_each(|keys| self.prefetch_hashed_paths(keys));
+    }
+
+    /// Like [`Self::prefetch_paths`] for sorted hashes of keys, on the calling thread.
+    pub fn prefetch_hashed_paths(&self, keys: &[(B256, Option<B256>)]) {
+        count_requested_pages(1, || self.database.prefetch(keys, StateShard::prefetch_paths));
     }
 
     /// Requests the paths of every `step`th key, so that [`crate::is_state_cold`] knows what all of
