@@ -66,7 +66,7 @@ impl TrialRunner {
         block: &BlockExecutionInput<'_>,
         indices: impl Iterator<Item = usize>,
     ) -> bool {
-        if !self.budget.lock().refill(|| is_state_cold(SAMPLE_KEY_COUNT)) {
+        if !self.budget.lock().refill(is_cold_before_sample) {
             return false;
         }
 
@@ -168,6 +168,14 @@ impl TrialRunner {
         self.store.prefetch_values(&slots);
         (gas + run(view), true)
     }
+}
+
+/// Returns whether the state is cold, and then counts a sample's keys as used. A few calls can read
+/// thousands of slots, so the few pages that were read for their admission must fund a sample.
+fn is_cold_before_sample() -> bool {
+    let is_cold = is_state_cold(0);
+    is_state_cold(SAMPLE_KEY_COUNT);
+    is_cold
 }
 
 /// The gas that trial runs may still use.
