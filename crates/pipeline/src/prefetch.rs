@@ -11,7 +11,7 @@ pub(crate) use trial_runs::TrialRunner;
 
 use alloy_consensus::Transaction as _;
 use blockraft_primitives::{StateDiff, Transaction};
-use blockraft_storage::{StateKey, Store, TrieStore, is_state_cold};
+use blockraft_storage::{StateKey, Store, TrieStore, is_state_cold, record_used_state_keys};
 
 /// The fewest keys that are prefetched as a batch.
 const BATCH_KEY_COUNT_MIN: usize = 16;
@@ -57,7 +57,11 @@ pub(crate) fn prefetch_changed_keys(store: &TrieStore, diff: &StateDiff) {
 
 /// Returns `keys` if they are worth prefetching. `count` estimates their number.
 fn collect_if_cold(count: usize, keys: impl Iterator<Item = StateKey>) -> Option<Vec<StateKey>> {
-    if count < BATCH_KEY_COUNT_MIN || !is_state_cold(count) {
+    if count < BATCH_KEY_COUNT_MIN {
+        return None;
+    }
+    record_used_state_keys(count);
+    if !is_state_cold() {
         return None;
     }
 

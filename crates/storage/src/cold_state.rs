@@ -18,10 +18,22 @@ static DETECTOR: Mutex<ColdStateDetector> = Mutex::new(ColdStateDetector::new())
 /// The number of pages that reading ahead has fetched from disk. They cause no page fault.
 static REQUESTED_PAGE_COUNT: AtomicU64 = AtomicU64::new(0);
 
-/// Records that `key_count` state keys are about to be used, and returns whether the state is cold.
-pub fn is_state_cold(key_count: usize) -> bool {
-    let page_count = major_page_fault_count() + REQUESTED_PAGE_COUNT.load(Ordering::Relaxed);
-    DETECTOR.lock().record_keys(key_count, page_count)
+/// Returns whether the state is cold.
+pub fn is_state_cold() -> bool {
+    let page_count = read_page_count();
+    DETECTOR.lock().is_cold(page_count)
+}
+
+/// Records that `count` state keys are about to be used. The state stops being cold when enough of
+/// them are used without a read from disk.
+pub fn record_used_state_keys(count: usize) {
+    let page_count = read_page_count();
+    DETECTOR.lock().record_keys(count, page_count);
+}
+
+/// Returns the number of pages that the process has read from disk.
+fn read_page_count() -> u64 {
+    major_page_fault_count() + REQUESTED_PAGE_COUNT.load(Ordering::Relaxed)
 }
 
 /// Runs `request`, which reads ahead, and counts each page that it fetches from disk `weight`
@@ -45,14 +57,17 @@ impl ColdStateDetector {
         Self { page_count: 0, key_budget: 0 }
     }
 
-    /// Records the use of `count` state keys, and returns whether the state is cold. Another thread
-    /// may have reported a later `page_count` already.
-    fn record_keys(&mut self, count: usize, page_count: u64) -> bool {
+    fn is_cold(&self, page_count: u64) -> bool {
+        self.key_budget > 0 || page_count > self.page_count
+    }
+
+    /// Records the use of `count` state keys. Another thread may have reported a later `page_count`
+    /// already.
+    fn record_keys(&mut self, count: usize, page_count: u64) {
         let pages = page_count.saturating_sub(self.page_count);
         let budget = self.key_budget + pages * KEYS_PER_PAGE_MAX;
         self.page_count += pages;
         self.key_budget = budget.saturating_sub(count as u64).min(KEY_BUDGET_MAX);
-        self.key_budget > 0
     }
 }
 
@@ -73,15 +88,26 @@ mod tests {
             (6_000, 0, false),
         ] {
             let page_count = detector.page_count + pages;
-            assert_eq!(detector.record_keys(keys, page_count), is_cold, "{keys}, {pages}");
+            detector.record_keys(keys, page_count);
+            assert_eq!(detector.is_cold(page_count), is_cold, "{keys}, {pages}");
         }
+    }
+
+    #[test]
+    fn page_makes_the_state_cold_until_keys_are_recorded() {
+        let mut detector = ColdStateDetector::new();
+        assert!(!detector.is_cold(0));
+        assert!(detector.is_cold(1));
+        detector.record_keys(KEYS_PER_PAGE_MAX as usize, 1);
+        assert!(!detector.is_cold(1));
     }
 
     #[test]
     fn outdated_page_count_does_not_make_pages_count_twice() {
         let mut detector = ColdStateDetector::new();
         for (keys, page_count) in [(3_200, 100), (1, 50), (1, 100)] {
-            assert!(!detector.record_keys(keys, page_count), "{keys}, {page_count}");
+            detector.record_keys(keys, page_count);
+            assert!(!detector.is_cold(page_count), "{keys}, {page_count}");
         }
     }
 }

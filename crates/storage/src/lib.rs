@@ -49,7 +49,7 @@ pub use chain::maintenance::SegmentSealPolicy;
 pub use chain::partial_block_read::{IncludedTransaction, PartialBlock, TransactionSelector};
 pub use chain::repair::{BlockRecordFetcher, BlockScrubCursor};
 pub use chain::size_bounded_cache::BoundedCache;
-pub use cold_state::is_state_cold;
+pub use cold_state::{is_state_cold, record_used_state_keys};
 pub use damage::DataCorruptionReport;
 pub use datadir::disk_space::{DiskSpace, disk_space};
 pub use datadir::durable_write::{
@@ -70,6 +70,7 @@ pub use error::StorageError;
 pub use log::RaftLog;
 pub use mdbx::benchmark_tables::MdbxBenchmarkTables;
 pub use mdbx::prefetch::PagePrefetcher;
+pub use state::reverse_diff::HashedStateKey;
 pub use state::shard::{StaleTrieKeys, StateRecordCounts, TrieTableWrite, TrieWriteKind};
 pub use store::compact::{CompactionReport, compact_datadir};
 pub use store::fork_base::StoredForkBaseValues;

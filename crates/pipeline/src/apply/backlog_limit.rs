@@ -77,21 +77,58 @@ impl ReplicatedChain {
     pub fn wait_for_persister(&self) {
         let limit = PersistBacklogLimit::new(self.trie.memory_bytes_max);
         let delay = || limit.block_delay(self.store.unpersisted_backlog());
-        if delay().is_zero() || !is_state_cold(0) {
+        if delay().is_zero() || !is_state_cold() {
             return;
         }
 
         let stopwatch = Stopwatch::start();
-        while stopwatch.elapsed() < delay() {
-            std::thread::sleep(BACKLOG_POLL_INTERVAL);
-        }
+        wait_for_changing_delay(delay, |interval| {
+            std::thread::sleep(interval);
+            stopwatch.elapsed()
+        });
         stopwatch.record_stage("throttle");
+    }
+}
+
+/// Waits until the current `delay` has passed. It shrinks when a write ends. `sleep` returns the
+/// time since the wait began.
+fn wait_for_changing_delay(delay: impl Fn() -> Duration, sleep: impl Fn(Duration) -> Duration) {
+    let mut elapsed = Duration::ZERO;
+    while elapsed < delay() {
+        elapsed = sleep(BACKLOG_POLL_INTERVAL);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::cell::Cell;
+
+    #[test]
+    fn delayed_block_continues_when_a_write_ends_and_after_a_second_at_most() {
+        let limit = PersistBacklogLimit::new(0);
+        for (batches, write_end_ms, batches_left, expected_ms) in [
+            (1, u128::MAX, 1, 0),
+            (2, u128::MAX, 2, 320),
+            (2, 95, 1, 100),
+            (9, 95, 2, 320),
+            (9, 500, 2, 500),
+            (9, u128::MAX, 9, 1_000),
+        ] {
+            let now = Cell::new(Duration::ZERO);
+            let delay = || {
+                let is_written = now.get().as_millis() >= write_end_ms;
+                let key_count =
+                    BATCH_KEY_COUNT_MIN * if is_written { batches_left } else { batches };
+                limit.block_delay(PersistBacklog { key_count, ..Default::default() })
+            };
+            wait_for_changing_delay(delay, |interval| {
+                now.set(now.get() + interval);
+                now.get()
+            });
+            assert_eq!(now.get().as_millis(), expected_ms, "{batches} batches, {write_end_ms} ms");
+        }
+    }
 
     #[test]
     fn backlog_is_limited_in_bytes_by_the_memory_of_the_trie() {

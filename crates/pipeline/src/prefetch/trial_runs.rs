@@ -11,7 +11,9 @@ use blockraft_execution::{
     BlockExecutionInput, CodeCache, ExecutionDeadline, ExecutionOptions, execute_tx_subset,
 };
 use blockraft_primitives::{Account, StateReadError, StateReader};
-use blockraft_storage::{StateKey, Store, is_state_cold, thread_page_read_count};
+use blockraft_storage::{
+    StateKey, Store, is_state_cold, record_used_state_keys, thread_page_read_count,
+};
 use parking_lot::Mutex;
 use rayon::prelude::*;
 use std::{ops::RangeInclusive, time::Duration};
@@ -66,7 +68,7 @@ impl TrialRunner {
         block: &BlockExecutionInput<'_>,
         indices: impl Iterator<Item = usize>,
     ) -> bool {
-        if !self.budget.lock().refill(is_cold_before_sample) {
+        if !self.budget.lock().refill(is_state_cold, record_used_state_keys) {
             return false;
         }
 
@@ -170,14 +172,6 @@ impl TrialRunner {
     }
 }
 
-/// Returns whether the state is cold, and then counts a sample's keys as used. A few calls can read
-/// thousands of slots, so the few pages that were read for their admission must fund a sample.
-fn is_cold_before_sample() -> bool {
-    let is_cold = is_state_cold(0);
-    is_state_cold(SAMPLE_KEY_COUNT);
-    is_cold
-}
-
 /// The gas that trial runs may still use.
 #[derive(Default)]
 struct TrialGasBudget {
@@ -187,10 +181,13 @@ struct TrialGasBudget {
 
 impl TrialGasBudget {
     /// Funds a sample if one is due and the state is cold. Returns whether there is gas.
-    fn refill(&mut self, is_cold: impl FnOnce() -> bool) -> bool {
+    fn refill(&mut self, is_cold: impl FnOnce() -> bool, record_keys: impl FnOnce(usize)) -> bool {
         if self.since_last_check.is_none_or(|since| since.elapsed() >= SAMPLE_INTERVAL) {
+            // The sample's keys count only afterwards. A few calls can read thousands of slots, so
+            // the few pages that were read for their admission must be enough to fund it.
             if is_cold() {
                 self.gas = self.gas.max(SAMPLE_GAS);
+                record_keys(SAMPLE_KEY_COUNT);
             }
             self.since_last_check = Some(Stopwatch::start());
         }
@@ -257,9 +254,12 @@ mod tests {
     use blockraft_execution::{BlockAttributes, next_block_header};
     use blockraft_primitives::{ClusterGenesis, Transaction, fixture_network_config};
     use blockraft_storage::NodeIdentity;
-    use std::sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+    use std::{
+        cell::Cell,
+        sync::{
+            Arc,
+            atomic::{AtomicBool, AtomicU64, Ordering},
+        },
     };
 
     const SENDER: Address = Address::repeat_byte(0x51);
@@ -326,6 +326,19 @@ mod tests {
     }
 
     #[test]
+    fn any_read_from_disk_funds_a_sample_and_each_sample_uses_up_the_cold_signal() {
+        for (cold_key_count, expected) in
+            [(0, 0), (1, 1), (SAMPLE_KEY_COUNT, 1), (SAMPLE_KEY_COUNT + 1, 2)]
+        {
+            let left = Cell::new(cold_key_count);
+            let record_keys = |count| left.set(left.get().saturating_sub(count));
+            let is_funded =
+                |_: &_| TrialGasBudget::default().refill(|| left.get() > 0, record_keys);
+            assert_eq!((0..5).filter(is_funded).count(), expected, "{cold_key_count} cold keys");
+        }
+    }
+
+    #[test]
     fn trial_runs_are_funded_by_their_own_disk_reads_and_end_at_their_time_limit() {
         let calls = Vec::from_iter(0..200);
         for (is_cold, pages_per_group, time_max, expected) in [
@@ -336,7 +349,7 @@ mod tests {
         ] {
             with_block(&[100_000; 200], |runner, block| {
                 let runner = TrialRunner { time_max, ..runner };
-                runner.budget.lock().refill(|| is_cold);
+                runner.budget.lock().refill(|| is_cold, drop);
                 let pages = AtomicU64::new(0);
                 let page_count = || pages.fetch_add(pages_per_group, Ordering::Relaxed);
 

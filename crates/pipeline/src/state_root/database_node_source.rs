@@ -1,10 +1,12 @@
 //! The store as the source of trie nodes, and the sink that writes their records.
 
-use super::stale_key_read_ahead::{HashedKey, StaleKeyReadAhead};
+use super::stale_key_read_ahead::StaleKeyReadAhead;
 use crate::{error::ChainError, prefetch::prefetch_changed_keys};
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::{Account, StateDiff, StateReadError};
-use blockraft_storage::{StaleTrieKeys, TrieStore, TrieTableLock, TrieTableWrite, TrieWriteKind};
+use blockraft_storage::{
+    HashedStateKey, StaleTrieKeys, TrieStore, TrieTableLock, TrieTableWrite, TrieWriteKind,
+};
 use blockraft_trie::{
     BuiltSubtrie, TrieBranchTableUpdate, TrieError, TrieMemoryBudget, TrieNodeSource, TriePath,
 };
@@ -179,7 +181,7 @@ impl TrieNodeSource for StoredTrieSource {
 
 /// Returns the state keys of an account's slots in an inclusive range, or without an account those
 /// of the accounts in it and of their slots.
-fn key_range(account: Option<B256>, from: B256, to: B256) -> RangeInclusive<HashedKey> {
+fn key_range(account: Option<B256>, from: B256, to: B256) -> RangeInclusive<HashedStateKey> {
     match account {
         Some(account) => (account, Some(from))..=(account, Some(to)),
         None => (from, None)..=(to, Some(B256::repeat_byte(0xff))),

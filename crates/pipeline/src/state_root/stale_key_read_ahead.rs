@@ -1,19 +1,17 @@
 //! Reads ahead of a start after a crash. The trie hashes the leaves around each stale key again,
 //! and on a cold state it would wait for one page after the other.
 
-use alloy_primitives::B256;
-use blockraft_storage::{StaleTrieKeys, TrieStore, is_state_cold};
+use blockraft_storage::{
+    HashedStateKey, StaleTrieKeys, TrieStore, is_state_cold, record_used_state_keys,
+};
 use parking_lot::Mutex;
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
 /// The number of stale keys whose pages are requested together.
 const WINDOW_KEY_COUNT: usize = 256;
 
-/// A hashed address, optionally with a hashed slot.
-pub(super) type HashedKey = (B256, Option<B256>);
-
 /// The stale keys whose pages have not been requested yet.
-pub(super) struct StaleKeyReadAhead(Mutex<BTreeSet<HashedKey>>);
+pub(super) struct StaleKeyReadAhead(Mutex<BTreeSet<HashedStateKey>>);
 
 impl StaleKeyReadAhead {
     pub(super) fn new(stale_keys: &StaleTrieKeys) -> Self {
@@ -21,16 +19,21 @@ impl StaleKeyReadAhead {
     }
 
     /// Announces a read of the leaves in `range`.
-    pub(super) fn before_read(&self, store: &TrieStore, range: RangeInclusive<HashedKey>) {
+    pub(super) fn before_read(&self, store: &TrieStore, range: RangeInclusive<HashedStateKey>) {
         let window = self.take_window(range);
-        if !window.is_empty() && is_state_cold(window.len()) {
+        if window.is_empty() {
+            return;
+        }
+
+        record_used_state_keys(window.len());
+        if is_state_cold() {
             store.prefetch_hashed_paths(&window);
         }
     }
 
     /// Removes and returns the keys from the first one in `range` on. There are none if all keys in
     /// the range were requested.
-    fn take_window(&self, range: RangeInclusive<HashedKey>) -> Vec<HashedKey> {
+    fn take_window(&self, range: RangeInclusive<HashedStateKey>) -> Vec<HashedStateKey> {
         let mut keys = self.0.lock();
         let Some(first) = keys.range(range).next().copied() else { return Vec::new() };
         keys.extract_if(first.., |_| true).take(WINDOW_KEY_COUNT).collect()
@@ -40,9 +43,9 @@ impl StaleKeyReadAhead {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use alloy_primitives::U256;
+    use alloy_primitives::{B256, U256};
 
-    fn slot(number: usize) -> HashedKey {
+    fn slot(number: usize) -> HashedStateKey {
         (B256::ZERO, Some(U256::from(number).into()))
     }
 

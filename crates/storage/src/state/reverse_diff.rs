@@ -57,7 +57,7 @@ struct ReverseDiffChunks {
 }
 
 /// A state key: a hashed address, and a hashed slot if the key is a storage slot.
-pub(crate) type HashedStateKey = (B256, Option<B256>);
+pub type HashedStateKey = (B256, Option<B256>);
 
 /// The value of a key before a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

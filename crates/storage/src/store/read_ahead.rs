@@ -10,7 +10,7 @@ use crate::{
     },
     store::database::GenerationDatabase,
 };
-use alloy_primitives::{Address, B256, U256};
+use alloy_primitives::{Address, U256};
 use rayon::prelude::*;
 
 /// The most page cache that one batch may fill. Further pages could evict its first ones.
@@ -42,7 +42,7 @@ impl TrieStore {
     }
 
     /// Like [`Self::prefetch_paths`] for sorted hashes of keys, on the calling thread.
-    pub fn prefetch_hashed_paths(&self, keys: &[(B256, Option<B256>)]) {
+    pub fn prefetch_hashed_paths(&self, keys: &[HashedStateKey]) {
         count_requested_pages(1, || self.database.prefetch(keys, StateShard::prefetch_paths));
     }
 

@@ -3,7 +3,7 @@
 use super::{HashedAccountChange, StateShard};
 use crate::{
     StorageError,
-    cold_state::{count_requested_pages, is_state_cold},
+    cold_state::{count_requested_pages, is_state_cold, record_used_state_keys},
     mdbx::{codec::slot_key, env::MdbxReadTx, prefetch::prefetch_keys},
     state::reverse_diff::HashedStateKey,
     tables::{ACCOUNTS, STORAGE, TRIE_NODES, TableDefinition},
@@ -89,7 +89,11 @@ impl<'a> WriteReadAhead<'a> {
     /// Announces the next key that is written.
     pub(super) fn advance_to(&mut self, key: HashedStateKey) {
         let shard = self.shard;
-        if let Some(window) = self.cold_window_from(key, is_state_cold) {
+        let is_cold = || {
+            record_used_state_keys(WRITE_WINDOW_KEY_COUNT);
+            is_state_cold()
+        };
+        if let Some(window) = self.cold_window_from(key, is_cold) {
             // The write that needs a page reports any error.
             count_requested_pages(1, || drop(shard.prefetch_values(window)));
         }
@@ -99,11 +103,11 @@ impl<'a> WriteReadAhead<'a> {
     fn cold_window_from(
         &mut self,
         key: HashedStateKey,
-        is_cold: impl FnOnce(usize) -> bool,
+        is_cold: impl FnOnce() -> bool,
     ) -> Option<&[HashedStateKey]> {
         self.written_count += 1;
         let begins_window = self.written_count.is_multiple_of(WRITE_WINDOW_KEY_COUNT);
-        if !begins_window || !is_cold(WRITE_WINDOW_KEY_COUNT) {
+        if !begins_window || !is_cold() {
             return None;
         }
 
@@ -200,7 +204,7 @@ mod tests {
             let mut read_ahead = WriteReadAhead::new(&shard, &changes);
             let mut requested = Vec::new();
             for (key, index) in keys.iter().zip(0_u64..) {
-                let window = read_ahead.cold_window_from(*key, |_| index < cold_count);
+                let window = read_ahead.cold_window_from(*key, || index < cold_count);
                 requested.extend_from_slice(window.unwrap_or_default());
             }
             assert_eq!(requested, keys[expected], "{cold_count} cold keys");

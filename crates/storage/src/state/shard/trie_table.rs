@@ -62,9 +62,8 @@ pub enum TrieWriteKind {
 }
 
 /// For each partition, the state keys that differ between the stored trie records and a block;
-/// `None` for a partition whose records are unusable. A key is a hashed address, optionally with a
-/// hashed slot.
-pub type StaleTrieKeys = Vec<Option<BTreeSet<(B256, Option<B256>)>>>;
+/// `None` for a partition whose records are unusable.
+pub type StaleTrieKeys = Vec<Option<BTreeSet<HashedStateKey>>>;
 
 /// The path and the value of a stored trie record.
 pub(crate) type TrieRecord = (Vec<u8>, Vec<u8>);
