@@ -43,8 +43,8 @@ const LEADER_OVERHEAD_PER_TX_NS: u64 = 6_000;
 /// The CPU time that the leader needs for a transaction of its pool and that no follower can take
 /// over, in nanoseconds: it checks, logs, replicates, commits and stores it.
 const LEADER_DUTY_PER_TX_NS: u64 = 40_000;
-/// The fewest workers among which the leader gets time for those duties. Two followers would need
-/// as much longer as it saves.
+/// The number of workers from which the leader reserves time for those duties. With only two
+/// followers, the work that it hands over delays them by as much as the leader gains.
 const RESERVING_WORKER_COUNT_MIN: usize = 4;
 /// The most of a follower's share that is placed on the leader as other work, in percent. The
 /// leader then still runs a few transactions, from which it learns their costs.
