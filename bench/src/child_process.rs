@@ -139,6 +139,12 @@ pub(crate) fn blockraft_binary(explicit_path: Option<&Path>) -> anyhow::Result<P
     Ok(path)
 }
 
+/// Checks that the value of `--baseline` is an optimised `blockraft` program.
+pub(crate) fn check_baseline_binary(path: &Path) -> anyhow::Result<()> {
+    ensure!(path.is_file(), "the program of --baseline, {}, is not a file", path.display());
+    blockraft_binary(Some(path)).map(drop)
+}
+
 /// Refuses a development build of this program, for the benchmarks that measure code in their own
 /// process.
 pub(crate) fn require_optimised_self() -> anyhow::Result<()> {

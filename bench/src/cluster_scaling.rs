@@ -10,7 +10,7 @@ mod schedule;
 pub(crate) mod workloads;
 
 use crate::{
-    child_process::blockraft_binary,
+    child_process::check_baseline_binary,
     cluster_harness::{
         CLUSTER_SETTLE_TIMEOUT, CpuQuotaArgs, ScenarioCluster, ScenarioCpuQuotas, ScenarioRunner,
         cgroup::Cgroup, metrics_scraper, sealing, verify_chain_agreement,
@@ -114,8 +114,7 @@ pub(crate) async fn run(
     );
     args.quotas.binary()?;
     if let Some(path) = &args.baseline {
-        ensure!(path.is_file(), "the program of --baseline, {}, is not a file", path.display());
-        blockraft_binary(Some(path))?;
+        check_baseline_binary(path)?;
     }
 
     let scenario = ScenarioRunner::new("scale", &args.quotas, format)?;

@@ -10,7 +10,7 @@ mod thread_usage;
 mod workload_measurements;
 
 use crate::{
-    child_process::{blockraft_binary, create_scratch_dir},
+    child_process::{blockraft_binary, check_baseline_binary, create_scratch_dir},
     cluster_harness::ScenarioRunner,
     cluster_scaling::workloads::{ClusterScalingWorkload, PreparedWorkload},
     genesis::genesis_without_blobs,
@@ -18,7 +18,7 @@ use crate::{
     workload_file::SignedWorkload,
     workload_generator::{WorkloadKind, realistic_traffic::TxTrafficKind},
 };
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use clap::{Args, ValueEnum, value_parser};
 use compared_programs::{BenchmarkedProgram, BenchmarkedProgramRole};
 use report::{SpeedBenchOutcome, SpeedBenchSample, SpeedBenchSummary, SpeedReport};
@@ -195,8 +195,7 @@ pub(crate) async fn run(args: &SpeedBenchArgs, format: BenchOutputFormat) -> any
         path: blockraft_binary(args.bin.as_deref())?,
     };
     if let Some(path) = &args.baseline {
-        ensure!(path.is_file(), "the program of --baseline, {}, is not a file", path.display());
-        blockraft_binary(Some(path))?;
+        check_baseline_binary(path)?;
     }
     let others = [
         (BenchmarkedProgramRole::Baseline, &args.baseline),

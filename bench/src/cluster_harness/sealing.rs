@@ -10,13 +10,14 @@ use alloy_consensus::{TxEnvelope, transaction::Recovered};
 use alloy_eips::Decodable2718;
 use alloy_primitives::hex;
 use anyhow::{Context, ensure};
+use blockraft_api::ClusterReport;
 use blockraft_execution::{BlockAttributes, build_block};
 use blockraft_primitives::{
     ClusterGenesis, MemoryState, Transaction, encode_stored_receipts, encode_stored_transactions,
     limits::BLOCK_SEGMENT_TARGET_BYTES,
 };
 use blockraft_storage::{SegmentSealPolicy, Store};
-use serde_json::{Value, json};
+use serde_json::json;
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -99,8 +100,10 @@ impl<'a> DeferredWorkMeter<'a> {
 
     /// Waits until every node has written the current blocks, has a segment in each of
     /// `sealing_datadirs`, and is idle. Returns the CPU time that each used meanwhile, in
-    /// milliseconds and without idle intervals. After a timeout it returns the time so far, and
-    /// [`sealed_share`] reports the share that was sealed by then.
+    /// milliseconds and without idle intervals.
+    ///
+    /// It fails if the blocks are not written in time. If only sealing is late, it returns the time
+    /// so far, and [`sealed_share`] reports the share that was sealed by then.
     pub(crate) async fn finish(
         mut self,
         endpoint: &HttpEndpoint,
@@ -131,6 +134,8 @@ impl<'a> DeferredWorkMeter<'a> {
                 deadline = deadline.min(Instant::now() + IDLE_TIMEOUT);
             }
         }
+
+        ensure!(is_written, "a node has not written block {head} after {SEALING_TIMEOUT:?}");
         Ok(used_ms)
     }
 
@@ -151,18 +156,18 @@ impl<'a> DeferredWorkMeter<'a> {
     }
 }
 
-async fn cluster_report(client: &mut JsonRpcClient) -> anyhow::Result<Value> {
+async fn cluster_report(client: &mut JsonRpcClient) -> anyhow::Result<ClusterReport> {
     // The parameter leaves out the list of blocks.
     client.call("blockraft_clusterReport", json!([u32::MAX])).await
 }
 
 /// Returns the last applied and the last written block of each member in a cluster report. Both are
 /// 0 for a member that has not responded.
-fn member_heads(report: &Value) -> impl Iterator<Item = (u64, u64)> {
-    report["members"].as_array().into_iter().flatten().map(|member| {
-        let applied = member["node"]["blockNumber"].as_u64().unwrap_or(0);
-        let unwritten = member["node"]["queues"]["unwrittenBlocks"].as_u64().unwrap_or(0);
-        (applied, applied.saturating_sub(unwritten))
+fn member_heads(report: &ClusterReport) -> impl Iterator<Item = (u64, u64)> {
+    report.members.iter().map(|member| {
+        let Some(node) = &member.node else { return (0, 0) };
+        let applied = node.status.block_number;
+        (applied, applied.saturating_sub(node.queues.unwritten_blocks))
     })
 }
 
@@ -196,6 +201,7 @@ fn decode_transaction(tx: &SignedTx) -> anyhow::Result<Transaction> {
 mod tests {
     use super::*;
     use crate::workload_generator::{GenerateWorkloadArgs, WorkloadKind, generate_workload};
+    use blockraft_api::{MemberReport, NodeReport};
     use std::collections::BTreeMap;
 
     #[test]
@@ -227,8 +233,11 @@ mod tests {
 
     #[test]
     fn block_counts_as_written_only_once_it_has_left_the_backlog() {
-        let node = json!({ "blockNumber": 9, "queues": { "unwrittenBlocks": 2 } });
-        let report = json!({ "members": [{ "node": node }, { "node": null }] });
+        let mut node = NodeReport::default();
+        node.status.block_number = 9;
+        node.queues.unwritten_blocks = 2;
+        let members = [Some(node), None].map(|node| MemberReport { node, ..Default::default() });
+        let report = ClusterReport { members: members.into(), ..Default::default() };
         assert_eq!(member_heads(&report).collect::<Vec<_>>(), [(9, 7), (0, 0)]);
     }
 
