@@ -225,6 +225,22 @@ mod tests {
     }
 
     #[test]
+    fn readiness_wire_format_is_stable() {
+        let request = HealthProbe { wants_readiness: true, ..HealthProbe::default() };
+        let report = ReadinessReport {
+            unready_reasons: vec!["no leader".to_owned()],
+            applied_index: 9,
+            reached_sender_ms_ago: Some(250),
+        };
+        for (name, bytes) in [
+            ("readiness_request", request.encode()),
+            ("readiness_report", wire_messages::to_json(&report)),
+        ] {
+            blockraft_test_support::assert_golden_bytes(PeerMessageKind::Fitness, name, &bytes);
+        }
+    }
+
+    #[test]
     fn release_without_cluster_version_7_has_no_details() {
         let details = br#"{"capabilities":["settings","cluster version V6"],"leads":true}"#;
         let bytes = [&wire_messages::to_postcard(&CONDITION)[..], details].concat();
