@@ -2,7 +2,7 @@
 //! new cluster from one.
 
 use crate::{
-    cli::{ClusterMemberArg, SnapshotCommand, SnapshotRestoreArgs},
+    cli::{ClusterMemberArg, DEFAULT_CLUSTER_NAME, SnapshotCommand, SnapshotRestoreArgs},
     commands::{devnet_backup, init},
     system::{
         output_file,
@@ -25,6 +25,8 @@ use std::{
 
 const STANDARD_INPUT: &str = "standard input";
 const STANDARD_OUTPUT: &str = "standard output";
+const DEFAULT_NAME_WARNING: &str = "warning: this cluster has the default name. If the old one had it too, and any of its members may \
+    return, empty this directory and restore with a new --cluster-name\n\n";
 
 pub(crate) fn run(command: SnapshotCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let mut print: fn(&str) = terminal_output::print_result;
@@ -191,8 +193,9 @@ fn run_restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
     let lacks_blocks = first_block > genesis.header.number;
     let first_block = first_block.max(genesis.header.number + 1);
     let result = json!({ "datadir": datadir, "block": block, "firstBlock": first_block, "wasComplete": was_already_restored });
+    let warning = if cluster_name == DEFAULT_CLUSTER_NAME { DEFAULT_NAME_WARNING } else { "" };
     let text = format!(
-        "{} {} {}\n\n\
+        "{} {} {}\n\n{warning}\
          next: blockraft node --datadir {} {addresses}\n\
          with certificates, add: --raft-tls-ca, --raft-tls-cert and --raft-tls-key\n\
          if the node runs as a service, continue with step 3 of docs/operate/backup.md instead\n\
