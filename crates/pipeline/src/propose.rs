@@ -2,6 +2,7 @@
 
 pub(crate) mod fitness;
 pub(crate) mod producer;
+mod stall_detector;
 
 pub use fitness::ProducerFitness;
 pub use producer::{BlockProducerHandle, BlockProducerOptions, BlockProducerTask};

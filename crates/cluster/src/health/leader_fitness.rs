@@ -419,6 +419,14 @@ impl ProducerFitness for LeaderFitness {
         self.monitor.lock_table().best_successor(&raft)
     }
 
+    fn set_stalled(&self, is_stalled: bool) {
+        let message = "it hangs in a block or a batch of transactions that it began as leader: check \
+             its disk and its memory, or restart it";
+        self.monitor
+            .faults
+            .set(ReadinessFault::ProducerStalled, is_stalled.then(|| message.into()));
+    }
+
     fn record_build_success(&self) {
         *self.build_failures.lock() = BuildFailures::default();
     }

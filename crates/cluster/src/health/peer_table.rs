@@ -137,7 +137,14 @@ impl PeerTable {
     /// Returns the voter with the longest replicated log among those fit to lead. Of equal ones it
     /// returns the next id after this member's, so that repeated transfers reach every voter.
     pub(crate) fn best_successor(&self, raft: &RaftStatus) -> Option<NodeId> {
-        let is_fit = |id| self.clocks.is_peer_fit_to_lead(id) && !self.excluded.contains_key(&id);
+        let is_fit = |id| {
+            // A member whose Raft worker is stalled reports only an impediment.
+            let has_impediment =
+                self.rows.get(&id).is_some_and(|row| row.impediments.leading.is_some());
+            self.clocks.is_peer_fit_to_lead(id)
+                && !has_impediment
+                && !self.excluded.contains_key(&id)
+        };
         let fit = raft.members.iter().filter(|member| member.is_voter && is_fit(member.id));
         fit.max_by_key(|member| (member.matched_index, raft.id.wrapping_sub(member.id)))
             .map(|member| member.id)
@@ -183,6 +190,7 @@ mod tests {
         for (claim, program, is_fit_to_lead, reason, successor) in [
             ("fit", current.clone(), Some(true), None, 3),
             ("unfit", current.clone(), Some(false), None, 2),
+            ("stalled", current.clone(), Some(true), None, 2),
             ("silent", current.clone(), None, None, 2),
             ("never probed", None, None, None, 2),
             (
@@ -212,6 +220,8 @@ mod tests {
                     );
                 }
             }
+            table.row_mut(3).impediments.leading =
+                (claim == "stalled").then_some(blockraft_api::WriteStopCause::DiskStalled);
             table.excluded = table.compute_exclusions();
             assert_eq!(table.excluded.len(), usize::from(reason.is_some()), "{claim}");
             assert!(reason.is_none_or(|reason| table.excluded[&3].contains(reason)), "{claim}");

@@ -29,6 +29,8 @@ pub enum ReadinessFault {
     /// Raft keeps this member in quarantine (no voting, no acknowledgements), because a leader has
     /// contradicted its committed entries.
     Quarantined,
+    /// The member has handed over leadership because its producer hangs, and it still does.
+    ProducerStalled,
     /// The split-brain check, which searches for a second cluster, has not finished.
     SplitBrainCheckPending,
     /// The node has no log yet: it waits for the other initial members, or for a cluster to add it.
@@ -47,6 +49,7 @@ impl ReadinessFault {
                 | Self::SplitBrain
                 | Self::ContestedChain
                 | Self::Quarantined
+                | Self::ProducerStalled
         )
     }
 }

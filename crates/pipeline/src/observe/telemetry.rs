@@ -73,6 +73,7 @@ blockraft_network_tls 1 while all connections to other members must be encrypted
 blockraft_output_failures_total Writes to standard output or standard error that have failed; their text is dropped.
 blockraft_pipeline_proposed_blocks Own blocks that are proposed and not applied.
 blockraft_pipeline_stage_duration_seconds Time that each stage of making and applying blocks took.
+blockraft_producer_stalls_total Times that this member, as leader, was busy with one block or batch of transactions for too long.
 blockraft_queue_length Entries of the queues on a transaction's way.
 blockraft_raft_applied_index Last log entry that is applied here.
 blockraft_raft_apply_duration_seconds Time to apply one batch of log entries.

@@ -3,7 +3,10 @@
 
 use super::block_capacity_estimate::BlockCapacityEstimator;
 use crate::{
-    chain::{ReplicatedChain, fault_injection::maybe_corrupt_state_root},
+    chain::{
+        ReplicatedChain,
+        fault_injection::{maybe_corrupt_state_root, maybe_hang_build},
+    },
     clock::{Stopwatch, record_stage_time},
     error::ChainError,
     execute::{
@@ -115,6 +118,7 @@ impl BlockBuilder {
         log_step(&built.transactions, format_args!("executed for block {}", built.header.number));
         request.verify_batch_included(&built)?;
         verify_header_round_trip(&built.header)?;
+        maybe_hang_build(store, built.header.number);
         times.executed_at = timelines.now();
 
         let mut lease = trie.lease(&request.unapplied_blocks, request.parent_hash)?;

@@ -22,6 +22,9 @@ pub trait ProducerFitness: Debug + Send + Sync {
     /// Returns the voter with the longest replicated log among those that are fit.
     fn best_successor(&self) -> Option<NodeId>;
 
+    /// Sets whether this member is unfit, because the work that it began as leader still hangs.
+    fn set_stalled(&self, is_stalled: bool);
+
     /// Records a successful block build.
     fn record_build_success(&self);
 

@@ -4,7 +4,10 @@
 //! The leader proposes an `Admit` entry for submitted transactions, which puts them into every
 //! member's pool. When a block is due, it has the [`BlockBuilder`] build one, and proposes that.
 
-use super::fitness::ProducerFitness;
+use super::{
+    fitness::ProducerFitness,
+    stall_detector::{ProducerProgress, watch_for_stalls},
+};
 use crate::{
     chain::ReplicatedChain,
     clock::BlockTimestampClock,
@@ -160,6 +163,9 @@ pub struct BlockProducerTask {
     term: Option<u64>,
     /// The hash and the stage times of the block that was built last.
     last_built_block: Option<(B256, BlockBuildTimes)>,
+    /// The newest block build, until it has finished. It may belong to an earlier term.
+    running_build: Option<BlockBuildId>,
+    progress: ProducerProgress,
     timer_at: Option<MonotonicMillis>,
     leadership_transfer: Option<JoinHandle<()>>,
     /// The outcomes of proposed entries. This task awaits them itself, which spares each a task and
@@ -193,18 +199,24 @@ impl BlockProducerTask {
             messages: queue.sender.clone(),
             term: None,
             last_built_block: None,
+            running_build: None,
+            progress: ProducerProgress::default(),
             timer_at: None,
             leadership_transfer: None,
             proposal_outcomes: FuturesUnordered::new(),
         }
     }
 
-    /// Runs the block producer until the node stops. `progress` changes with every applied entry.
+    /// Runs the block producer until the node stops.
     pub async fn run(
         mut self,
         mut queue: BlockProducerMessageQueue,
-        mut progress: watch::Receiver<u64>,
+        mut applied_index: watch::Receiver<u64>,
     ) {
+        let stalls =
+            watch_for_stalls(self.progress.clone(), self.raft.clone(), self.fitness.clone());
+        self.spawner.spawn_critical("stall detector", stalls);
+
         let mut status = self.raft.status();
         let mut fitness = self.fitness.changes();
         let stop = self.spawner.shutdown.clone();
@@ -223,7 +235,7 @@ impl BlockProducerTask {
                     Err(_) => return,
                 },
                 Some(is_fit) = fitness.next() => BlockProducerInput::FitnessChecked { is_fit },
-                changed = progress.changed() => match changed {
+                changed = applied_index.changed() => match changed {
                     Ok(()) => BlockProducerInput::EntriesApplied,
                     Err(_) => return,
                 },
@@ -295,6 +307,8 @@ impl BlockProducerTask {
                 }
             }
             BlockProducerMessage::BuildFinished(build, built) => {
+                self.running_build.take_if(|running| *running == build);
+                self.progress.record_step();
                 self.last_built_block =
                     built.as_ref().map(|(proposal, times)| (proposal.block.header.hash(), *times));
                 Some(BlockProducerInput::BuildFinished(build, built.map(|(proposal, _)| proposal)))
@@ -304,6 +318,9 @@ impl BlockProducerTask {
     }
 
     async fn step(&mut self, input: BlockProducerInput<TxBatchSubmitter>) {
+        if self.running_build.is_none() {
+            self.progress.record_step();
+        }
         if self.chain.pending_writes.has_overdue() {
             for client in self.producer.withdraw_expired_submissions(TxBatchSubmitter::is_expired) {
                 client.respond(Err(TxBatchRefusal::NotLeader { leader: None }));
@@ -318,6 +335,7 @@ impl BlockProducerTask {
                     self.propose(id, bytes, entry).await
                 }
                 BlockProducerAction::BuildBlock(build, request) => {
+                    self.running_build = Some(build);
                     self.spawn_block_build(build, request)
                 }
                 BlockProducerAction::DiscardBlock(hash) => self.spawn_block_discard(hash),

@@ -1,11 +1,17 @@
-//! Kills the leader under load, and checks that block production resumes and no acknowledged
+//! Kills or hangs the leader, and checks that block production resumes and no acknowledged
 //! transaction is lost.
 
-use crate::cluster::harness::{
-    Devnet, assert_same_chain, eventually, latest_block_number, parse_quantity, rpc_call,
-    signed_transfer,
+use crate::cluster::{
+    distributed_execution::read_metric,
+    harness::{
+        Devnet, assert_same_chain, eventually, latest_block_number, parse_quantity, rpc_call,
+        signed_transfer, wait_for_receipt,
+    },
+    replaced_blocks::move_leadership_to,
+    split_brain::{send_first_transfer, wait_for_fault, wait_until_ready},
 };
 use alloy_primitives::{Address, B256};
+use blockraft_primitives::limits::PRODUCER_STALL_SECONDS_MAX;
 use jsonrpsee::http_client::HttpClient;
 use serde_json::Value;
 use std::{
@@ -17,6 +23,29 @@ use std::{
 };
 
 const FAILOVER_COUNT: usize = 3;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leader_whose_block_build_hangs_hands_over_and_its_transaction_is_mined() {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = [("BLOCKRAFT_DRAIN", "0")];
+    let mut net = Devnet::start_with_env(dir.path(), &["--block-time", "0"], &settings);
+    send_first_transfer(&mut net, 1, 0).await;
+    net.node(1).set_env("BLOCKRAFT_INJECT_HUNG_BUILD", "2".to_owned());
+    net.node(1).restart_gracefully().await;
+    wait_until_ready(net.node(1)).await;
+    move_leadership_to(&mut net, 1).await;
+
+    let client = net.node(2).client();
+    let (hash, raw) = signed_transfer(&net.keys[1], 0, Address::repeat_byte(1));
+    rpc_call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    let has_block = async || (latest_block_number(&client).await? >= 2).then_some(());
+    let timeout = Duration::from_secs(3 * PRODUCER_STALL_SECONDS_MAX);
+    eventually("another member builds the block", timeout, has_block).await;
+
+    wait_for_receipt(&client, hash).await;
+    wait_for_fault(net.node(1), "that it began as leader").await;
+    assert_eq!(read_metric(&net.node(1).url, "blockraft_producer_stalls_total"), 1);
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killing_the_leader_under_load_loses_no_transaction() {

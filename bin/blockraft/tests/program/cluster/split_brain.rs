@@ -45,11 +45,11 @@ async fn is_ready(node: &DevnetNode) -> bool {
     node_status(node).await.is_some_and(is_ready)
 }
 
-async fn wait_until_ready(node: &DevnetNode) {
+pub(super) async fn wait_until_ready(node: &DevnetNode) {
     eventually("it is ready", POLL_TIMEOUT, async || is_ready(node).await.then_some(())).await;
 }
 
-async fn wait_for_fault(node: &DevnetNode, text: &str) {
+pub(super) async fn wait_for_fault(node: &DevnetNode, text: &str) {
     let has_fault =
         async || node_status(node).await?["fault"].as_str()?.contains(text).then_some(());
     eventually(text, POLL_TIMEOUT, has_fault).await;
