@@ -25,8 +25,8 @@ use std::{
 
 const STANDARD_INPUT: &str = "standard input";
 const STANDARD_OUTPUT: &str = "standard output";
-const DEFAULT_NAME_WARNING: &str = "warning: this cluster has the default name. If the old one had it too, and any of its members may \
-    return, empty this directory and restore with a new --cluster-name\n\n";
+const DEFAULT_NAME_WARNING: &str = "this cluster has the default name. If the old one had it too, and any of its members may \
+    return, empty this directory and restore with a new --cluster-name";
 
 pub(crate) fn run(command: SnapshotCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let mut print: fn(&str) = terminal_output::print_result;
@@ -192,8 +192,13 @@ fn run_restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
     init::record_cluster_name(&datadir, &cluster_name)?;
     let lacks_blocks = first_block > genesis.header.number;
     let first_block = first_block.max(genesis.header.number + 1);
-    let result = json!({ "datadir": datadir, "block": block, "firstBlock": first_block, "wasComplete": was_already_restored });
-    let warning = if cluster_name == DEFAULT_CLUSTER_NAME { DEFAULT_NAME_WARNING } else { "" };
+    let mut result = json!({ "datadir": datadir, "block": block, "firstBlock": first_block, "wasComplete": was_already_restored });
+    let mut warning = String::new();
+    if cluster_name == DEFAULT_CLUSTER_NAME {
+        result["warning"] = json!(DEFAULT_NAME_WARNING);
+        warning = format!("warning: {DEFAULT_NAME_WARNING}\n\n");
+    }
+
     let text = format!(
         "{} {} {}\n\n{warning}\
          next: blockraft node --datadir {} {addresses}\n\

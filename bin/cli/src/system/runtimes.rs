@@ -20,21 +20,36 @@ const MEMBER_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(50);
 /// that the RPC pools may start, each of which keeps its thread while it waits for a time slice.
 const BLOCKING_THREAD_COUNT_BASE: usize = 512;
 const BLOCKING_THREADS_PER_CORE: usize = 6;
+/// How long a runtime that is dropped waits for its blocking jobs. Nothing awaits them any more.
+const BLOCKING_JOB_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A tokio runtime whose `block_on` is compiled once instead of once per future.
+/// A tokio runtime whose `block_on` is compiled once instead of once per future, and whose hung
+/// jobs do not keep the process from exiting.
 #[derive(Debug)]
-pub(crate) struct Runtime(runtime::Runtime);
+pub(crate) struct Runtime(Option<runtime::Runtime>);
 
 impl Runtime {
     /// Runs a future to completion on the calling thread.
     pub(crate) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         let mut output = None;
-        self.0.block_on(future.map(|value| output = Some(value)).boxed_local());
+        self.inner().block_on(future.map(|value| output = Some(value)).boxed_local());
         output.expect("the future has completed")
     }
 
     pub(crate) fn handle(&self) -> &Handle {
-        self.0.handle()
+        self.inner().handle()
+    }
+
+    fn inner(&self) -> &runtime::Runtime {
+        self.0.as_ref().expect("only the drop takes the runtime")
+    }
+}
+
+impl Drop for Runtime {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_timeout(BLOCKING_JOB_EXIT_TIMEOUT);
+        }
     }
 }
 
@@ -107,7 +122,7 @@ fn build_named_runtime(
     builder.thread_keep_alive(keep_alive);
     let cores = ResourceBudget::current().cores;
     builder.max_blocking_threads(BLOCKING_THREAD_COUNT_BASE + BLOCKING_THREADS_PER_CORE * cores);
-    builder.build().map(Runtime).context("cannot start the async runtime")
+    Ok(Runtime(Some(builder.build().context("cannot start the async runtime")?)))
 }
 
 #[cfg(test)]

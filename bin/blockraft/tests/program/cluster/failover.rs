@@ -45,6 +45,9 @@ async fn leader_whose_block_build_hangs_hands_over_and_its_transaction_is_mined(
     wait_for_receipt(&client, hash).await;
     wait_for_fault(net.node(1), "that it began as leader").await;
     assert_eq!(read_metric(&net.node(1).url, "blockraft_producer_stalls_total"), 1);
+    // The hung build must not keep the process alive.
+    net.node(1).restart_gracefully().await;
+    wait_until_ready(net.node(1)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

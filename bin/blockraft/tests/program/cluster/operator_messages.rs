@@ -54,7 +54,11 @@ fn restore_warns_only_of_the_default_cluster_name() {
     let dir = tempfile::tempdir().unwrap();
     let _net = Devnet::start_nodes(1, dir.path(), &[], &[]);
     expect_success(dir.path(), "snapshot save backup --datadir node-1");
-    for (options, warns) in [("--datadir a", true), ("--datadir b --cluster-name second", false)] {
+    for (options, warns) in [
+        ("--datadir a", true),
+        ("--datadir b -o json", true),
+        ("--datadir c --cluster-name second", false),
+    ] {
         let line = format!("snapshot restore backup --member 1=a:1/a:2 {options}");
         let text = expect_success(dir.path(), &line);
         assert_eq!(text.contains("has the default name"), warns, "{text}");
