@@ -4,8 +4,8 @@
 use crate::cluster::{
     distributed_execution::read_metric,
     harness::{
-        Devnet, assert_same_chain, eventually, latest_block_number, parse_quantity, rpc_call,
-        signed_transfer, wait_for_receipt,
+        Devnet, assert_same_chain, eventually, http_client_with_timeout, latest_block_number,
+        parse_quantity, rpc_call, signed_transfer, wait_for_receipt,
     },
     replaced_blocks::move_leadership_to,
     split_brain::{send_first_transfer, wait_for_fault, wait_until_ready},
@@ -35,14 +35,13 @@ async fn leader_whose_block_build_hangs_hands_over_and_its_transaction_is_mined(
     wait_until_ready(net.node(1)).await;
     move_leadership_to(&mut net, 1).await;
 
-    let client = net.node(2).client();
+    // With instant blocks, the response waits for the block.
+    let timeout = Duration::from_secs(3 * PRODUCER_STALL_SECONDS_MAX);
+    let client = http_client_with_timeout(&net.node(2).url, timeout);
     let (hash, raw) = signed_transfer(&net.keys[1], 0, Address::repeat_byte(1));
     rpc_call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
-    let has_block = async || (latest_block_number(&client).await? >= 2).then_some(());
-    let timeout = Duration::from_secs(3 * PRODUCER_STALL_SECONDS_MAX);
-    eventually("another member builds the block", timeout, has_block).await;
-
     wait_for_receipt(&client, hash).await;
+
     wait_for_fault(net.node(1), "that it began as leader").await;
     assert_eq!(read_metric(&net.node(1).url, "blockraft_producer_stalls_total"), 1);
     // The hung build must not keep the process alive.
