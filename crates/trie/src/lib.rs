@@ -53,4 +53,4 @@ pub use state_trie::StateTrie;
 pub use stored_branch_node::TrieBranchTableUpdate;
 pub use streaming_root::StreamingSubtrieHasher;
 pub use subtrie_root::{SubtrieRoot, assemble_state_root};
-pub use witness::{HashedStateKey, WitnessKeys};
+pub use witness::{TrieLeafKey, WitnessKeys};

@@ -27,7 +27,7 @@ struct AccountWitnessKeys {
 
 /// A hashed key in the account trie or in a storage trie.
 #[derive(Clone, Copy, Debug)]
-pub struct HashedStateKey {
+pub struct TrieLeafKey {
     /// The hashed address.
     pub account: B256,
     /// The hashed slot; `None` for the account itself.
@@ -59,30 +59,30 @@ impl WitnessKeys {
     /// Returns the first error of `path_to`.
     pub fn collect_nodes<E>(
         &self,
-        mut path_to: impl FnMut(HashedStateKey) -> Result<Vec<Bytes>, E>,
+        mut path_to: impl FnMut(TrieLeafKey) -> Result<Vec<Bytes>, E>,
     ) -> Result<BTreeSet<Bytes>, E> {
         let mut nodes = BTreeSet::new();
         let mut account_removals = TrieKeyRemovalTracker::default();
         for (&account, keys) in &self.0 {
-            let path = path_to(HashedStateKey { account, slot: None })?;
+            let path = path_to(TrieLeafKey { account, slot: None })?;
             if keys.is_removed {
                 account_removals.add(&account, &path);
             }
             nodes.extend(path);
             let mut slot_removals = TrieKeyRemovalTracker::default();
             for (&slot, &is_removed) in &keys.slots {
-                let path = path_to(HashedStateKey { account, slot: Some(slot) })?;
+                let path = path_to(TrieLeafKey { account, slot: Some(slot) })?;
                 if is_removed {
                     slot_removals.add(&slot, &path);
                 }
                 nodes.extend(path);
             }
             for slot in slot_removals.sibling_keys() {
-                nodes.extend(path_to(HashedStateKey { account, slot: Some(slot) })?);
+                nodes.extend(path_to(TrieLeafKey { account, slot: Some(slot) })?);
             }
         }
         for account in account_removals.sibling_keys() {
-            nodes.extend(path_to(HashedStateKey { account, slot: None })?);
+            nodes.extend(path_to(TrieLeafKey { account, slot: None })?);
         }
         Ok(nodes)
     }
@@ -94,8 +94,8 @@ impl StateTrie {
     ///
     /// # Errors
     /// Fails if an evicted node cannot be reloaded.
-    pub fn proof_nodes(&mut self, key: HashedStateKey) -> Result<Vec<Bytes>, TrieError> {
-        let HashedStateKey { account, slot } = key;
+    pub fn proof_nodes(&mut self, key: TrieLeafKey) -> Result<Vec<Bytes>, TrieError> {
+        let TrieLeafKey { account, slot } = key;
         self.root();
         self.reload_paths(&account, slot.as_slice())?;
         Ok(match slot {

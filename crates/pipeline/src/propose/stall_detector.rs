@@ -50,8 +50,8 @@ pub(super) async fn watch_for_stalls(
         if verdict == StallVerdict::Began {
             stall_count.increment(1);
             tracing::error!(
-                "this leader has been busy with one block or batch of transactions for {} s; check its disk and its memory, \
-                 and on a fork the upstream",
+                "this leader has been busy with one block or batch of transactions for {} s; \
+                 check its disk, its memory and its network",
                 detector.stalled_seconds
             );
         }
