@@ -150,7 +150,8 @@ has_test_methods() { call "$1" evm_snapshot '[]' >/dev/null || fail "node$1 has 
 check_upgrade aead74f "$releases/blockraft-aead74f" has_no_test_methods
 check_upgrade 6c03526a "$releases/blockraft-6c03526a" has_test_methods
 check_upgrade 065b41a5 "$releases/blockraft-065b41a5" has_test_methods
-check_upgrade 7ec52a21 "${BLOCKRAFT_PREVIOUS:-$releases/blockraft-7ec52a21}" has_test_methods
+check_upgrade 7ec52a21 "$releases/blockraft-7ec52a21" has_test_methods
+check_upgrade 009aa803 "${BLOCKRAFT_PREVIOUS:-$releases/blockraft-009aa803}" has_test_methods
 
 echo "compose-check: three nodes start from the image that BLOCKRAFT_IMAGE names"
 BLOCKRAFT_IMAGE=blockraft:prebuilt
@@ -270,7 +271,7 @@ echo "compose-check: a streamed backup is restored into new volumes"
 compose exec -T node1 /blockraft snapshot save - >"$work/chain.snap" 2>"$work/save.log" || { cat "$work/save.log" >&2; fail "snapshot save"; }
 quietly "snapshot verify" compose run --rm -T --no-deps node1 snapshot verify - <"$work/chain.snap"
 quietly "compose down" compose down --volumes
-export CLUSTER_NAME=restored FOUNDERS=
+export FOUNDERS=
 quietly "snapshot restore" compose run --rm -T node1 snapshot restore - --member 1=node1:8645/node1:8545 <"$work/chain.snap"
 add_others
 for node in 1 3; do call $node evm_mine '[]' >/dev/null || fail "node$node of the restored chain has no test methods"; done
@@ -278,7 +279,6 @@ for node in 1 3; do call $node evm_mine '[]' >/dev/null || fail "node$node of th
 echo "compose-check: the last member is recovered"
 quietly "compose down" compose down
 quietly "removal of two volumes" engine volume rm "${project}_node2" "${project}_node3"
-export CLUSTER_NAME=second
 quietly "recover" compose run --rm -T node1 recover --force-new-cluster
 add_others
 

@@ -280,14 +280,14 @@ def test_restore(restored, backup):
     spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
     claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": f"data-{name}-1"}, "spec": spec}
     run("kubectl", "apply", "--filename", "-", stdin=json.dumps(claim).encode())
-    command = f"maintenance.command=snapshot restore - --cluster-name {name} --member {restored.address(1)}"
+    command = f"maintenance.command=snapshot restore - --member {restored.address(1)}"
     pod = run("helm", "template", name, CHART, "--values", restored.values, "--show-only", "templates/maintenance.yaml", "--set-literal", command)
     run("kubectl", "apply", "--filename", "-", stdin=pod)
     run("kubectl", "wait", "--for", "condition=Ready", f"pod/{name}-maintenance", f"--timeout={WAIT_SECONDS}s")
     run("kubectl", "attach", "--stdin", f"{name}-maintenance", stdin=backup)
     run("kubectl", "delete", "pod", f"{name}-maintenance")
     with restored.under_load("restore"):
-        restored.install(f"founders=1,env.BLOCKRAFT_CLUSTER_NAME={name},env.BLOCKRAFT_BOOTSTRAP=false")
+        restored.install("founders=1,env.BLOCKRAFT_BOOTSTRAP=false")
         restored.add_voters(2, 3)
     with restored.under_load("lost volume of a restored release"):
         restored.lose_volume(1)

@@ -118,6 +118,12 @@ pub trait RpcBackend: Send + Sync {
         Vec::new()
     }
 
+    /// Returns the time, in Unix milliseconds, at which this cluster began to serve after a restore
+    /// or a recovery, and whether it replaces the old cluster.
+    fn restored_at_ms(&self) -> Option<(u64, bool)> {
+        None
+    }
+
     /// Returns the node number and RPC address of the members that take part in replication now.
     /// The leader lists all that respond to it, and a follower lists its leader. An address from
     /// before a move is never listed, because the original of a copied cluster may run there.

@@ -1,11 +1,11 @@
 //! Decides which of the processes at the configured addresses belong to the forwarder's cluster.
 //!
 //! A port proves nothing, and neither does the cluster id, which all chains with one genesis share.
-//! Raft ids are random, so two memberships that share one descend from the same bootstrap. Only
-//! `recover --force-new-cluster` takes a Raft id into another cluster, and it always changes the
-//! cluster id.
+//! Raft ids are random, so two memberships that share one descend from the same bootstrap, restore
+//! or recovery.
 
 use blockraft_rpc_transport::protocol::MembershipReport;
+use std::cmp::max_by_key;
 
 /// Decides which cluster the forwarder serves, from the memberships that the probed
 /// addresses report.
@@ -33,9 +33,9 @@ impl ClusterIdentity {
 
     /// Records the membership that an address has reported, or that it has reported none.
     ///
-    /// The cluster that a majority of the addresses report is always chosen. A forwarder that
-    /// starts without such a majority takes the one with the most reports, once it has probed every
-    /// address.
+    /// A restored or recovered cluster always goes before one that it has replaced, however many old
+    /// members return. Otherwise, the forwarder starts with the cluster that has the most reports,
+    /// and changes to one that a majority of the addresses report.
     pub(super) fn record(
         &mut self,
         address: usize,
@@ -44,26 +44,29 @@ impl ClusterIdentity {
     ) {
         self.reports[address] = report;
         self.is_probed[address] = true;
-        if let Some(known) = &self.membership
+        if let Some(known) = &mut self.membership
             && let Some(report) = &self.reports[address]
             && report.belongs_to(known)
         {
-            if is_ready {
-                self.membership = Some(report.clone());
-            }
+            return follow_membership(known, report, is_ready);
+        }
+        // A restored cluster may be at the address that responds last.
+        if self.is_probed.contains(&false) {
             return;
         }
+
         let reports = || self.reports.iter().flatten();
         let support =
-            |it: &MembershipReport| reports().filter(|other| other.belongs_to(it)).count();
-        let best = reports().max_by_key(|it| (support(it), it.member_count()));
-        let Some(best) = best else { return };
-        let has_majority = 2 * support(best) > self.reports.len();
-        let is_chosen = match &self.membership {
-            Some(known) => has_majority && !best.belongs_to(known),
-            None => has_majority || !self.is_probed.contains(&false),
+            |report: &MembershipReport| reports().filter(|other| other.belongs_to(report)).count();
+        let is_replaced = |report: &MembershipReport| reports().any(|other| other.replaces(report));
+        let is_eligible = |report: &MembershipReport| match &self.membership {
+            None => true,
+            Some(known) if report.belongs_to(known) || known.is_restored_after(report) => false,
+            Some(known) => report.replaces(known) || 2 * support(report) > self.reports.len(),
         };
-        if is_chosen {
+        let candidates = reports().filter(|report| !is_replaced(report) && is_eligible(report));
+        if let Some(best) = candidates.max_by_key(|report| (support(report), report.member_count()))
+        {
             self.generation += u64::from(self.membership.is_some());
             self.membership = Some(best.clone());
         }
@@ -78,8 +81,8 @@ impl ClusterIdentity {
     ) -> bool {
         let (Some(report), Some(known)) = (report, &mut self.membership) else { return false };
         let is_member = report.belongs_to(known);
-        if is_member && is_ready {
-            *known = report;
+        if is_member {
+            follow_membership(known, &report, is_ready);
         }
         is_member
     }
@@ -96,12 +99,22 @@ impl ClusterIdentity {
     }
 }
 
+/// Updates the known membership from the report of one of its members.
+fn follow_membership(known: &mut MembershipReport, report: &MembershipReport, is_ready: bool) {
+    // A new member learns of the restore only after it has joined.
+    let origin = max_by_key(known.origin, report.origin, |origin| origin.restored_at_ms);
+    if is_ready {
+        *known = report.clone();
+    }
+    known.origin = origin;
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use alloy_primitives::B256;
     use blockraft_primitives::{generate_raft_id, node_number_from_raft_id};
-    use blockraft_rpc_transport::protocol::membership_header;
+    use blockraft_rpc_transport::protocol::{ClusterOrigin, membership_header};
 
     /// Returns the report of a member of a cluster whose node n has the n-th of these random
     /// parts in its Raft id.
@@ -157,6 +170,79 @@ mod tests {
         identity.record(1, report(&[2, 2, 2]), true);
         assert_eq!([0, 1, 2].map(|it| identity.is_member(it)), [true, true, false].map(Some));
         assert_eq!(identity.generation, 1);
+    }
+
+    /// Returns the report of a member of a cluster that was restored at this time.
+    fn restored_report(at_ms: u64, random: &[u64]) -> Option<MembershipReport> {
+        let mut report = report(random)?;
+        report.origin = ClusterOrigin {
+            genesis_hash: Some(B256::ZERO),
+            restored_at_ms: Some(at_ms),
+            is_replacement: true,
+        };
+        Some(report)
+    }
+
+    fn members(identity: &ClusterIdentity) -> [bool; 3] {
+        [0, 1, 2].map(|address| identity.is_member(address) == Some(true))
+    }
+
+    #[test]
+    fn restored_cluster_is_followed_at_once_and_never_left_for_an_earlier_one() {
+        let mut identity = bootstrapped_identity();
+        identity.record(0, restored_report(10, &[2]), true);
+        assert_eq!(members(&identity), [true, false, false]);
+
+        // A member that has just joined does not know of the restore yet.
+        identity.record(0, report(&[2, 2]), true);
+        identity.record(0, None, false);
+        identity.record(1, report(&[1, 1, 1]), true);
+        assert_eq!(members(&identity), [false, false, false]);
+
+        identity.record(2, restored_report(20, &[3]), true);
+        identity.record(0, restored_report(10, &[2, 2]), true);
+        identity.record(1, restored_report(10, &[2, 2]), true);
+        assert_eq!(members(&identity), [false, false, true]);
+        assert_eq!(identity.generation, 2);
+    }
+
+    #[test]
+    fn start_beside_a_majority_of_old_members_never_serves_them() {
+        let mut identity = ClusterIdentity::new(3);
+        identity.record(1, report(&[1, 1, 1]), true);
+        identity.record(2, report(&[1, 1, 1]), true);
+        assert_eq!(members(&identity), [false, false, false]);
+        identity.record(0, restored_report(10, &[2]), false);
+        assert_eq!(members(&identity), [true, false, false]);
+    }
+
+    #[test]
+    fn copy_is_neither_preferred_to_its_original_nor_left_for_it() {
+        let mut copy = restored_report(10, &[2]).unwrap();
+        copy.origin.is_replacement = false;
+        let mut identity = bootstrapped_identity();
+        identity.record(0, Some(copy.clone()), true);
+        assert_eq!(members(&identity), [false, true, true]);
+
+        let mut identity = ClusterIdentity::new(3);
+        for original in [None, report(&[1, 1, 1])] {
+            identity.record(0, Some(copy.clone()), true);
+            identity.record(1, original.clone(), true);
+            identity.record(2, original, true);
+            assert_eq!(members(&identity), [true, false, false]);
+        }
+    }
+
+    #[test]
+    fn restored_cluster_of_another_chain_replaces_nothing() {
+        let mut known = report(&[1, 1, 1]).unwrap();
+        known.origin.genesis_hash = Some(B256::repeat_byte(1));
+        let mut identity = ClusterIdentity::new(3);
+        identity.record(0, restored_report(10, &[2]), true);
+        identity.record(1, Some(known.clone()), true);
+        identity.record(2, Some(known), true);
+        identity.record(0, restored_report(10, &[2]), true);
+        assert_eq!(members(&identity), [false, true, true]);
     }
 
     #[test]

@@ -6,8 +6,8 @@ use super::{
     routing::{ProbeResult, ProbedMemberHealth},
 };
 use blockraft_rpc_transport::protocol::{
-    CLOCK_HEADER, DEADLINE_EXTENSION_HEADER, MEMBERSHIP_HEADER, MembershipReport, POSITION_HEADER,
-    PROFILE_HEADER, REQUEST_LIMIT_HEADER, from_json_header, to_json_header,
+    CLOCK_HEADER, DEADLINE_EXTENSION_HEADER, MEMBERSHIP_HEADER, MembershipReport, ORIGIN_HEADER,
+    POSITION_HEADER, PROFILE_HEADER, REQUEST_LIMIT_HEADER, from_json_header, to_json_header,
 };
 use http::{Request, StatusCode};
 use serde_json::Value;
@@ -88,6 +88,10 @@ impl RpcForwarderBackends {
         } else {
             ProbedMemberHealth::Unready { block: report["block"].as_u64()? }
         };
+        let mut membership = headers.get(MEMBERSHIP_HEADER).and_then(MembershipReport::from_header);
+        if let Some(membership) = &mut membership {
+            membership.origin = from_json_header(headers, ORIGIN_HEADER).unwrap_or_default();
+        }
         let result = ProbeResult {
             health,
             number: report["nodeId"].as_u64(),
@@ -95,7 +99,7 @@ impl RpcForwarderBackends {
             has_leader: report["leader"].is_u64(),
             block: report["block"].as_u64().unwrap_or(0),
             voters: serde_json::from_value(report["voters"].clone()).unwrap_or_default(),
-            membership: headers.get(MEMBERSHIP_HEADER).and_then(MembershipReport::from_header),
+            membership,
             profile: from_json_header(headers, PROFILE_HEADER),
             position: from_json_header(headers, POSITION_HEADER),
         };

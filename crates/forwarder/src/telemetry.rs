@@ -146,7 +146,7 @@ impl ForwarderTelemetry {
         match event {
             RoutingEvent::ClusterChanged => tracing::warn!(
                 omitted,
-                "the cluster address now serves a different cluster, because a majority of its addresses belong to it"
+                "the cluster address now serves a different cluster, because that one was restored or recovered, or has a majority of the addresses"
             ),
             RoutingEvent::PositionLost { index } => tracing::warn!(
                 index,

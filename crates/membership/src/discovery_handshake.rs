@@ -1,6 +1,6 @@
 //! The description that a node gives of itself to nodes that may not share its cluster.
 
-use crate::MemberAddresses;
+use crate::{ClusterFounding, MemberAddresses};
 use blockraft_primitives::{NodeId, node_number_from_raft_id};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +24,9 @@ pub struct NodeDiscoveryInfo {
     /// chain.
     #[serde(default, skip_serializing_if = "ClusterUsageByClients::is_default")]
     pub usage: ClusterUsageByClients,
+    /// The restore or recovery that has founded the node's cluster, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub founding: Option<ClusterFounding>,
 }
 
 /// Whether a single-member cluster serves clients, and whether any has used it. The default, which
@@ -47,6 +50,12 @@ impl NodeDiscoveryInfo {
     /// Returns whether the node is the only member of its cluster.
     pub fn is_single_member(&self) -> bool {
         self.members.keys().eq([&self.id])
+    }
+
+    /// Returns whether this node's cluster was restored or recovered after the peer's was founded.
+    pub fn is_founded_after(&self, peer: &Self) -> bool {
+        let founded_at_ms = |node: &Self| node.founding.map(|founding| founding.at_ms);
+        founded_at_ms(self) > founded_at_ms(peer)
     }
 
     /// Returns whether this node has bootstrapped a single-member cluster, although the peer's

@@ -6,7 +6,8 @@
 //!
 //! - Bootstrap: a [`ClusterBootstrapPolicy`] decides whether a node without a log bootstraps a
 //!   cluster or joins one, and a [`SplitBrainResolver`] whether a single-member cluster yields to
-//!   another cluster.
+//!   another cluster. A [`ClusterFounding`] orders a restored cluster after the one that it
+//!   replaces.
 //! - Replacement: [`next_membership_change`] and [`decide_rejoin`] replace members that have lost
 //!   their log.
 //! - Relocation: a [`PeerAddressHistory`] gives a moved or copied cluster a [`PeerDialPolicy`] that
@@ -21,9 +22,9 @@
 //!
 //! **Invariants**: a member of a cluster abandons its chain only if a majority of the voters, each
 //! queried directly, holds one and the same other chain. A single-member cluster abandons only a
-//! chain that no client has used. A lagging member, a half-applied entry and a state transfer are
-//! never reported as a divergence. A clock is judged only once those of a majority of the voters
-//! are known.
+//! chain that no client has used, and a restored one never yields to the cluster that it replaces. A
+//! lagging member, a half-applied entry and a state transfer are never reported as a divergence. A
+//! clock is judged only once those of a majority of the voters are known.
 //!
 //! **Terms**: a *point* is a member's head at a log index. It is *exact* if no step of the next
 //! entry has been applied.
@@ -35,6 +36,7 @@ mod chain_divergence_check;
 mod chain_usage_check;
 mod clock_skew;
 mod clock_skew_probes;
+mod cluster_founding;
 mod discovery_handshake;
 mod diverged_member_quarantine;
 mod divergent_block_selection;
@@ -55,6 +57,7 @@ pub use chain_divergence_check::ChainDivergenceInquiry;
 pub use chain_usage_check::ClientActivityCounters;
 pub use clock_skew::ClockSkewVerdict;
 pub use clock_skew_probes::{LocalClockCheck, PeerClockSample, PeerClockSamples};
+pub use cluster_founding::ClusterFounding;
 pub use discovery_handshake::{ClusterUsageByClients, NodeDiscoveryInfo};
 pub use diverged_member_quarantine::{
     DivergedMemberQuarantine, LeaderMessageVerdict, LeaderOfTerm, RaftEntryId, RaftLogComparison,

@@ -86,7 +86,8 @@ pub fn decide_rejoin(
             "node {got} answers at the address of node {number}: check the members' addresses and node ids"
         ));
     }
-    if !introduction.members.is_empty() && introduction.members.keys().all(|id| !ids.contains(id)) {
+    let has_cluster = !introduction.members.is_empty() || introduction.founding.is_some();
+    if has_cluster && introduction.members.keys().all(|id| !ids.contains(id)) {
         return RejoinDecision::Refuse(format!(
             "node {number} has a chain of its own, created separately from this cluster: stop it, \
              save and then remove its data directory, and start it again to join"

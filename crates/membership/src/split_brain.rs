@@ -81,6 +81,11 @@ fn decide_precedence(
     {
         return None;
     }
+    // Another restored node that is still alone may have been restored from the same backup.
+    let is_sibling = peer.is_single_member() && peer.founding.is_some();
+    if local.is_founded_after(peer) && !is_sibling {
+        return None;
+    }
     if peer.members.len() > 1 {
         return Some(if peer.leader.is_some() {
             SplitBrainReaction::Yield
@@ -88,8 +93,10 @@ fn decide_precedence(
             SplitBrainReaction::Wait
         });
     }
+
     let rank = |node: &NodeDiscoveryInfo| {
         (
+            node.founding.map(|founding| founding.has_served.then_some(founding.at_ms)),
             !node.usage.is_held,
             !node.usage.is_unused,
             Reverse((node_number_from_raft_id(node.id), node.id)),
@@ -105,7 +112,7 @@ fn decide_precedence(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ClusterUsageByClients;
+    use crate::{ClusterFounding, ClusterUsageByClients};
 
     fn node(id: u64, members: &[u64], is_held: bool, is_unused: bool) -> NodeDiscoveryInfo {
         let members = members.iter().map(|id| (*id, String::new())).collect();
@@ -154,5 +161,40 @@ mod tests {
             "a removed member"
         );
         assert_eq!(decide_precedence(&local, &local), None, "its own address");
+    }
+
+    fn restored(node: NodeDiscoveryInfo, at_ms: u64, has_served: bool) -> NodeDiscoveryInfo {
+        let founding = ClusterFounding { at_ms, has_served, is_replacement: true };
+        NodeDiscoveryInfo { founding: Some(founding), ..node }
+    }
+
+    #[test]
+    fn restored_node_yields_only_to_a_cluster_that_it_does_not_replace() {
+        use SplitBrainReaction::{TakePrecedence, Yield};
+        let cluster = || node(2, &[2, 3], false, false);
+        let alone = || node(2, &[2], false, false);
+        let leaderless = NodeDiscoveryInfo { leader: None, ..cluster() };
+
+        for (claim, peer, before_serving, after_serving) in [
+            ("the old cluster", cluster(), None, None),
+            ("the old cluster without a leader", leaderless, None, None),
+            ("the old single member", alone(), None, None),
+            ("the cluster of an earlier restore", restored(cluster(), 10, true), None, None),
+            ("a cluster that began later", restored(cluster(), 30, true), Some(Yield), Some(Yield)),
+            ("an earlier node", restored(alone(), 10, true), Some(Yield), Some(TakePrecedence)),
+            ("a later node", restored(alone(), 30, true), Some(Yield), Some(Yield)),
+        ] {
+            for (has_served, expected) in [(false, before_serving), (true, after_serving)] {
+                let local = restored(node(1, &[1], !has_served, true), 20, has_served);
+                assert_eq!(decide_precedence(&local, &peer), expected, "{claim}, {has_served}");
+            }
+        }
+    }
+
+    #[test]
+    fn replaced_single_member_yields_although_clients_use_it() {
+        let replacement = restored(node(2, &[2], true, true), 20, false);
+        let reaction = decide_precedence(&node(1, &[1], false, false), &replacement);
+        assert_eq!(reaction, Some(SplitBrainReaction::Yield));
     }
 }

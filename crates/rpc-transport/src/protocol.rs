@@ -32,7 +32,9 @@ pub use idempotency_key::{
 pub use member_profile::{
     HistoryRetention, MemberExposure, MemberProfile, PROFILE_HEADER, SettingHashes,
 };
-pub use membership::{MEMBERSHIP_HEADER, MembershipReport, membership_header};
+pub use membership::{
+    ClusterOrigin, MEMBERSHIP_HEADER, MembershipReport, ORIGIN_HEADER, membership_header,
+};
 pub use min_position::{
     BEHIND_HEADER, MIN_POSITION_HEADER, MinPosition, POSITION_HEADER, POSITION_WAIT_MS_MAX,
     PositionMiss,

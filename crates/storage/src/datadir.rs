@@ -21,6 +21,7 @@
 //! LAST_RETIRED    the highest number that a retired generation has had
 //! evidence/       transactions of discarded log entries and of other chains, and reports of a
 //!                 wrong state
+//! FOUNDED         when a restore or a recovery founded the cluster; JSON
 //! INTENT          what an unfinished `recover` or `snapshot restore` is doing; JSON
 //! RESTORED        the backup that the chain was restored from, until a client has used the
 //!                 chain; JSON

@@ -250,7 +250,7 @@ pub(crate) struct SnapshotRestoreArgs {
     /// Id and addresses of the restored node, as `id=raft-host:port/rpc-host:port`.
     #[arg(long, value_parser = parse_member)]
     pub(crate) member: ClusterMemberArg,
-    /// Name of the cluster; use a new one if a node of the old cluster may still run.
+    /// Name that the members of the new cluster will have. It may be the old one.
     #[arg(long, env = "BLOCKRAFT_CLUSTER_NAME", default_value = DEFAULT_CLUSTER_NAME)]
     pub(crate) cluster_name: String,
 }
@@ -263,14 +263,13 @@ pub(crate) struct ClusterRecoveryArgs {
     pub(crate) datadir: PathBuf,
     /// Make this node the only member of a new cluster that continues the same chain. Without this
     /// flag or `--accept-log-loss`, the command only reports the node's state.
-    #[arg(long, requires = "cluster_name")]
+    #[arg(long)]
     pub(crate) force_new_cluster: bool,
     /// Let the cluster's only voting member continue from its database after its Raft log has lost
     /// entries. The transactions in those entries are lost.
     #[arg(long, conflicts_with = "force_new_cluster")]
     pub(crate) accept_log_loss: bool,
-    /// Name of the new cluster. It must differ from the old name, so that returning members of the
-    /// old cluster are refused.
+    /// Name of the new cluster. By default it keeps the old name.
     #[arg(long, env = "BLOCKRAFT_CLUSTER_NAME")]
     pub(crate) cluster_name: Option<String>,
 }

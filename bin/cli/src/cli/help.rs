@@ -42,7 +42,7 @@ const HELP_EXAMPLES: &[&str] = &[
     "settings set --gas-limit 60000000 --datadir net",
     "take-over --datadir replica",
     "snapshot save chain.snap --datadir net",
-    "recover --datadir node-1 --force-new-cluster --cluster-name second",
+    "recover --datadir node-1 --force-new-cluster",
     "health --rpc-url localhost:8545",
 ];
 

@@ -25,10 +25,13 @@ pub(crate) fn run(args: &ClusterRecoveryArgs, format: OutputFormat) -> anyhow::R
     let id = node_number_from_raft_id(maintenance.identity().node_id);
     let is_only_voter = survivor.voters.iter().copied().map(node_number_from_raft_id).eq([id]);
     let has_lost_log = offline::member_has_lost_raft_log(&maintenance, &survivor)?;
-    let name = cluster_name.as_ref().filter(|_| *force_new_cluster);
-    let requested = name
-        .map(|name| ClusterRecovery::NewCluster(derive_cluster_id(maintenance.genesis(), name)))
-        .or_else(|| accept_log_loss.then_some(ClusterRecovery::AcceptLogLoss));
+    let requested = if *force_new_cluster {
+        let renamed =
+            cluster_name.as_ref().map(|name| derive_cluster_id(maintenance.genesis(), name));
+        Some(ClusterRecovery::NewCluster(renamed.unwrap_or(maintenance.identity().cluster_id)))
+    } else {
+        accept_log_loss.then_some(ClusterRecovery::AcceptLogLoss)
+    };
     let is_complete = !has_lost_log
         && requested.is_some_and(|recovery| recovery.is_complete(datadir, &maintenance, &survivor));
     if *accept_log_loss && !is_complete {
@@ -42,28 +45,18 @@ pub(crate) fn run(args: &ClusterRecoveryArgs, format: OutputFormat) -> anyhow::R
             "node {id} is not the only voter: start it to fetch the lost entries from the other members. If a \
              majority is permanently lost, use --force-new-cluster"
         );
+    }
+    if let Some(recovery) = requested.filter(|_| !is_complete) {
         if first_state_damage.is_some() {
             maintenance.accept_damaged_first_state()?;
         }
         recovery.run(datadir, &mut maintenance, &survivor)?;
-        recovery.mark_complete(datadir, &maintenance)?;
-    }
-    if let Some(name) = name.filter(|_| !is_complete) {
-        let cluster_id = derive_cluster_id(maintenance.genesis(), name);
-        let recovery = ClusterRecovery::NewCluster(cluster_id);
-        anyhow::ensure!(
-            cluster_id != maintenance.identity().cluster_id
-                || recovery.is_interrupted(datadir, &maintenance, &survivor),
-            "the cluster is already named {name}: choose a different --cluster-name, so that returning members \
-             of the old cluster cannot connect to the new one"
-        );
-        if first_state_damage.is_some() {
-            maintenance.accept_damaged_first_state()?;
+        if let Some(name) = cluster_name.as_ref().filter(|_| *force_new_cluster) {
+            record_cluster_name(datadir, name)?;
         }
-        recovery.run(datadir, &mut maintenance, &survivor)?;
-        record_cluster_name(datadir, name)?;
         recovery.mark_complete(datadir, &maintenance)?;
     }
+
     let last_entry = survivor.last_position;
     let block = maintenance.head().number;
     let members: BTreeSet<u64> =
@@ -98,27 +91,28 @@ pub(crate) fn run(args: &ClusterRecoveryArgs, format: OutputFormat) -> anyhow::R
 /// Formats the next steps for the operator after `blockraft recover`.
 fn format_next_steps(args: &ClusterRecoveryArgs, is_only_log_lost: bool) -> String {
     let datadir = terminal_output::shell_quote(&args.datadir);
-    match args.cluster_name.as_ref().filter(|_| args.force_new_cluster) {
-        Some(name) => format!(
-            "This node is now the only member of cluster {name}. Start it without --members, and with this --cluster-name or none.\n\
-             Then add the other members one at a time, and start each with an empty data directory only after\n\
-             adding it (back up its old directory first): blockraft member add --help"
-        ),
-        None if args.accept_log_loss => {
-            "Start the node to continue from the block on disk. Later transactions are lost.\n\
-             Add replicas again, each with an empty data directory (back up the old one first): blockraft member add --help"
-                .to_owned()
-        }
-        None if is_only_log_lost => format!(
+    if args.force_new_cluster {
+        return "This node is now the only member of a new cluster. Start it without --members.\n\
+                Then add the other members one at a time, and start each with an empty data directory only after\n\
+                adding it (back up its old directory first): blockraft member add --help"
+            .to_owned();
+    }
+    if args.accept_log_loss {
+        return "Start the node to continue from the block on disk. Later transactions are lost.\n\
+                Add replicas again, each with an empty data directory (back up the old one first): blockraft member add --help"
+            .to_owned();
+    }
+    if is_only_log_lost {
+        return format!(
             "Nothing was changed. The raft log has lost entries, and no other voter has them. Restore the log if it still\n\
              exists. Otherwise, to continue from the block on disk and lose all later transactions, run:\n  \
              blockraft recover --datadir {datadir} --accept-log-loss"
-        ),
-        None => format!(
-            "Nothing was changed. If a majority of the members can be restarted, do that instead: no data will be lost.\n\
-             Otherwise, run this command on each surviving member and choose the one whose last log entry has the highest\n\
-             term, then the highest index. To make it the only member, losing entries that only the lost members had, run:\n  \
-             blockraft recover --datadir {datadir} --force-new-cluster --cluster-name NEW-NAME"
-        ),
+        );
     }
+    format!(
+        "Nothing was changed. If a majority of the members can be restarted, do that instead: no data will be lost.\n\
+         Otherwise, run this command on each surviving member and choose the one whose last log entry has the highest\n\
+         term, then the highest index. To make it the only member, losing entries that only the lost members had, run:\n  \
+         blockraft recover --datadir {datadir} --force-new-cluster"
+    )
 }

@@ -148,7 +148,7 @@ fn save_retired_as_backup(
         "{file} has the chain up to block {block}, {bytes} bytes were written\n{position}\n\
          to start a new cluster from it:\n  \
          blockraft snapshot restore {file} --datadir NEW-DATADIR \\\n    \
-         --cluster-name NEW-NAME --member 1=RAFT-HOST:PORT/RPC-HOST:PORT",
+         --member 1=RAFT-HOST:PORT/RPC-HOST:PORT",
         file = shell_quote(file),
     );
     let result = json!({

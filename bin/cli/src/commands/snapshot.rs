@@ -12,7 +12,11 @@ use crate::{
     },
 };
 use anyhow::Context;
-use blockraft_node::{MemberAddresses, backup::LiveBackupSource, offline};
+use blockraft_node::{
+    MemberAddresses,
+    backup::LiveBackupSource,
+    offline::{self, RunningClusterPolicy},
+};
 use blockraft_primitives::{ClusterGenesis, GenesisWorkspace, node_number_from_raft_id};
 use blockraft_storage::state_transfer::backup::{self, BackupReader, SavedBackup, VerifiedBackup};
 use serde_json::{Value, json};
@@ -25,8 +29,6 @@ use std::{
 
 const STANDARD_INPUT: &str = "standard input";
 const STANDARD_OUTPUT: &str = "standard output";
-const DEFAULT_NAME_WARNING: &str = "this cluster has the default name. If the old one had it too, and any of its members may \
-    return, empty this directory and restore with a new --cluster-name";
 
 pub(crate) fn run(command: SnapshotCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let mut print: fn(&str) = terminal_output::print_result;
@@ -115,7 +117,7 @@ fn run_save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result
         "{} has {}, {written_bytes} bytes were written\n\n\
          {advice}to start a new cluster from it, on ONE machine, with the addresses at which others reach that machine:\n  \
          blockraft snapshot restore {argument} --datadir NEW-DATADIR \\\n    \
-         --cluster-name NEW-NAME --member {number}=RAFT-HOST:PORT/RPC-HOST:PORT",
+         --member {number}=RAFT-HOST:PORT/RPC-HOST:PORT",
         name.display(),
         describe_block_range((!has_all_blocks).then_some(first_block), last_block),
     );
@@ -184,23 +186,31 @@ fn run_restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
         init::listen_address_for(&rpc_addr)
     );
     let member = MemberAddresses { raft_addr, rpc_addr };
+    let running_cluster = if cluster_name == DEFAULT_CLUSTER_NAME {
+        RunningClusterPolicy::Refuse
+    } else {
+        RunningClusterPolicy::Copy
+    };
     let mut progress = copy_progress_printer("restored");
     let offline::BackupRestoreReport { blocks, was_already_restored } =
-        offline::restore_from_backup(&datadir, &genesis, &identity, backup, member, &mut progress)
-            .with_context(|| format!("cannot restore {}", name.display()))?;
+        offline::restore_from_backup(
+            &datadir,
+            &genesis,
+            &identity,
+            backup,
+            member,
+            running_cluster,
+            &mut progress,
+        )
+        .with_context(|| format!("cannot restore {}", name.display()))?;
     let (first_block, block) = blocks.into_inner();
     init::record_cluster_name(&datadir, &cluster_name)?;
     let lacks_blocks = first_block > genesis.header.number;
     let first_block = first_block.max(genesis.header.number + 1);
-    let mut result = json!({ "datadir": datadir, "block": block, "firstBlock": first_block, "wasComplete": was_already_restored });
-    let mut warning = String::new();
-    if cluster_name == DEFAULT_CLUSTER_NAME {
-        result["warning"] = json!(DEFAULT_NAME_WARNING);
-        warning = format!("warning: {DEFAULT_NAME_WARNING}\n\n");
-    }
+    let result = json!({ "datadir": datadir, "block": block, "firstBlock": first_block, "wasComplete": was_already_restored });
 
     let text = format!(
-        "{} {} {}\n\n{warning}\
+        "{} {} {}\n\n\
          next: blockraft node --datadir {} {addresses}\n\
          with certificates, add: --raft-tls-ca, --raft-tls-cert and --raft-tls-key\n\
          if the node runs as a service, continue with step 3 of docs/operate/backup.md instead\n\

@@ -278,6 +278,7 @@ impl LeaderFitness {
             can_unwind: self.monitor.can_unwind(),
             impediments,
             readiness,
+            founding: self.monitor.founding.get(),
         };
         let is_fit = self.unfit_reason.borrow().is_none();
         let unix_ms = BlockTimestampClock::wall_clock_ms();

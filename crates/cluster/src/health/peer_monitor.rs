@@ -5,6 +5,7 @@
 //! because readiness needs it.
 
 use super::{
+    founding_record::FoundingRecord,
     peer_table::{PeerTable, PeerVersionCompatibility},
     probe::{HealthProbe, HealthProbeDetails, MemberHealthResponse, PeerClockAndLeaderFitness},
     supported_features::ReleaseCapabilities,
@@ -41,6 +42,8 @@ pub struct PeerMonitor {
     pub(crate) chain: Arc<ReplicatedChain>,
     /// The kind of chain that this member runs.
     pub kind: MemberChainKind,
+    /// The restore or recovery that has founded this member's cluster.
+    pub founding: FoundingRecord,
     pub(crate) peers: PeerClient,
     /// Raft's status. When both are held, the peer table is locked before this is borrowed.
     pub(crate) raft: watch::Receiver<RaftStatus>,
@@ -69,6 +72,7 @@ impl PeerMonitor {
     pub fn new(
         chain: Arc<ReplicatedChain>,
         kind: MemberChainKind,
+        founding: FoundingRecord,
         peers: PeerClient,
         faults: ActiveReadinessFaults,
     ) -> Self {
@@ -77,6 +81,7 @@ impl PeerMonitor {
         let monitor = Self {
             chain,
             kind,
+            founding,
             peers,
             raft,
             faults,
@@ -173,6 +178,9 @@ impl PeerMonitor {
             self.compare_peer_chain(table, peer, query, details.chain_report(), confirmed_at);
             table.clocks.record(peer, sample);
         });
+        if let Some(founding) = details.founding {
+            self.founding.adopt(founding).await;
+        }
     }
 
     async fn poll_rounds(&self) {

@@ -9,7 +9,9 @@ use super::{
 };
 use alloy_primitives::B256;
 use blockraft_api::ChainFollowStatus;
-use blockraft_membership::{HeadAtLogIndex, LeadershipHistoryDigest, PeerChainReport};
+use blockraft_membership::{
+    ClusterFounding, HeadAtLogIndex, LeadershipHistoryDigest, PeerChainReport,
+};
 use blockraft_pipeline::peers::{
     MalformedMessageError, PeerMessageKind, TypedPeerRequest, wire_messages,
 };
@@ -94,6 +96,9 @@ pub(crate) struct HealthProbeDetails {
     /// The report that [`HealthProbe::wants_readiness`] requests; `None` before release 0.8.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) readiness: Option<ReadinessReport>,
+    /// The restore or recovery that has founded the cluster, if the member knows of one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) founding: Option<ClusterFounding>,
 }
 
 /// A member's readiness, and whether it can dial the sender of a probe.
@@ -207,6 +212,7 @@ mod tests {
             follow: None,
             impediments: WriteImpediments::default(),
             readiness: None,
+            founding: None,
         };
         let mut detailed = MemberHealthResponse { condition: CONDITION, details: Some(details) };
         for (name, response) in [("response", &unsupported), ("response_with_details", &detailed)] {

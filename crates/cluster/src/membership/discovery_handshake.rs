@@ -86,6 +86,7 @@ impl PeerAddressAnnouncer {
             members: members.collect(),
             leader: status.leader.filter(|_| !status.is_isolated && !has_former_addresses),
             usage: *self.usage.lock(),
+            founding: self.monitor.founding.get(),
         }
     }
 
@@ -177,6 +178,7 @@ mod tests {
             members: [(1, "a:1".to_owned()), (2, "b:1".to_owned())].into(),
             leader: Some(1),
             usage: ClusterUsageByClients::default(),
+            founding: None,
         };
         blockraft_test_support::assert_golden_bytes(
             PeerMessageKind::Introduction,

@@ -149,7 +149,15 @@ impl MembershipReconciler {
             let Ok(found) = found else { continue };
             match decide_rejoin(&status.membership_view(), number, &found) {
                 RejoinDecision::AlreadyMember => {}
-                RejoinDecision::Refuse(reason) => {
+                RejoinDecision::Refuse(mut reason) => {
+                    if found.is_founded_after(&self.announcer.local_introduction()) {
+                        reason = format!(
+                            "node {number} belongs to a cluster that was restored or recovered from \
+                             this one: to keep that cluster, stop this node and the other old \
+                             members. To keep this one, stop node {number}, save and then remove \
+                             its data directory, and start it again"
+                        );
+                    }
                     if self.logged_refusals.insert(number, reason.clone()).as_ref() != Some(&reason)
                     {
                         tracing::error!(address = addresses.raft_addr, "{reason}");

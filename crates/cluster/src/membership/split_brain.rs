@@ -4,7 +4,8 @@
 //!
 //! Such a node queries every address that it knows before it acknowledges anything, and keeps
 //! querying while it is the only member. If it finds a cluster that takes precedence, it abandons
-//! its own chain and joins, unless a client has used that chain.
+//! its own chain and joins, unless a client has used that chain. The cluster that a restore has
+//! replaced never takes precedence.
 
 use super::{discovery_handshake::PeerAddressAnnouncer, error::ChainAbandoned};
 use crate::health::{PeerMonitor, diverged_chain_removal::wait_until_chain_can_retire};
@@ -69,6 +70,7 @@ impl SplitBrainDetector {
                     self.monitor.faults.set(ReadinessFault::SplitBrain, None);
                 }
                 SplitBrainSearchOutcome::ServeClients => {
+                    self.monitor.founding.mark_serving().await;
                     self.monitor.faults.set(ReadinessFault::SplitBrain, None);
                     self.monitor.faults.set(ReadinessFault::SplitBrainCheckPending, None);
                     self.publish_usage();
@@ -160,8 +162,8 @@ pub fn advance_mark_if_unused(
 
 fn leaderless_rival_message(rival: u64) -> String {
     format!(
-        "node {rival} still runs in a former cluster of the same name, which has no leader: stop it, save and then remove its data \
-         directory, or restore this node with another --cluster-name"
+        "node {rival} belongs to another cluster of the same name, which has no leader: start that cluster's other members, so \
+         that this node can join it, or stop node {rival}"
     )
 }
 

@@ -1,9 +1,10 @@
 //! Restores a data directory from a backup, as the first member of a new cluster.
 
-use crate::offline::OfflineError;
+use crate::offline::{OfflineError, RunningClusterPolicy};
 use alloy_consensus::Transaction as _;
-use blockraft_cluster::membership::{
-    advance_mark_if_unused, assign_new_raft_id, current_usage_mark,
+use blockraft_cluster::{
+    health::FoundingRecord,
+    membership::{advance_mark_if_unused, assign_new_raft_id, current_usage_mark},
 };
 use blockraft_membership::ClientActivityCounters;
 use blockraft_pipeline::state_root;
@@ -60,7 +61,8 @@ impl RestoredChainMarker {
     /// Deletes an outdated marker.
     pub(crate) fn load(datadir: &Path, store: &Store) -> Result<Option<Self>, StorageError> {
         let current = Self::from_store(store)?;
-        if !current.members.is_empty() && !current.members.contains_key(&current.node_id) {
+        let has_run = current.members.is_empty() || current.members.contains_key(&current.node_id);
+        if !has_run && FoundingRecord::load(datadir, current.node_id).get().is_none() {
             // Raft has not run yet. Earlier releases wrote no marker.
             return Ok(Some(current));
         }
@@ -93,14 +95,15 @@ impl BackupRestoreIntent {
 /// be repeated until a node has run on the directory.
 ///
 /// # Errors
-/// The directory holds a chain already, or the backup is damaged or does not match `genesis`.
-/// Nothing has changed then, and no new directory is left behind.
+/// The directory holds a chain already, the backup is damaged or does not match `genesis`, or its
+/// cluster still runs. Nothing has changed then, and no new directory is left behind.
 pub fn restore_from_backup(
     datadir: &Path,
     genesis: &ClusterGenesis,
     identity: &NodeIdentity,
     mut backup: BackupReader,
     member: MemberAddresses,
+    running_cluster: RunningClusterPolicy,
     progress: &mut dyn FnMut(StateTransferProgress),
 ) -> Result<BackupRestoreReport, OfflineError> {
     let has_rules = backup
@@ -137,8 +140,10 @@ pub fn restore_from_backup(
         if !has_rules {
             verify_chain_id(staged.store())?;
         }
-        state_root::build_trie_table(staged.store())?;
         let applied = staged.store().applied_position();
+        let is_replacement =
+            running_cluster.check_replacement(&member, &applied_cluster_members(&applied)?)?;
+        state_root::build_trie_table(staged.store())?;
         store.install_generation(staged)?;
         force_single_member_cluster(
             &store.raft_log(),
@@ -146,6 +151,7 @@ pub fn restore_from_backup(
             store.identity().node_id,
             member.clone(),
         )?;
+        FoundingRecord::create(datadir, store.identity().node_id, is_replacement)?;
         MarkerFile::RestoredBackup.write(datadir, &RestoredChainMarker::from_store(&store)?)?;
         MarkerFile::CommandIntent
             .write(datadir, &BackupRestoreIntent::from_store(&store, member)?)?;

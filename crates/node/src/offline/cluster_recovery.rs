@@ -1,12 +1,13 @@
 //! Disaster recovery from a surviving member of a cluster that has permanently lost its majority.
 
-use super::{MaintenanceStore, OfflineError};
+use super::{MaintenanceStore, OfflineError, RunningClusterPolicy};
 use alloy_primitives::B256;
+use blockraft_cluster::{health::FoundingRecord, membership::random_raft_id};
 use blockraft_primitives::{NodeId, RaftLogPosition, node_number_from_raft_id};
 use blockraft_raft::{
     MemberAddresses, MembershipChangeError, force_single_member_cluster, log_has_lost_entries,
 };
-use blockraft_storage::MarkerFile;
+use blockraft_storage::{MarkerFile, NodeIdentity};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
@@ -26,7 +27,8 @@ pub fn read_raft_log_summary(
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum ClusterRecovery {
-    /// Bootstraps a new cluster with this id, which continues the old chain.
+    /// Founds a new cluster, which continues the old chain. It has this cluster id, which may be the
+    /// old one, and the member gets a new Raft id.
     NewCluster(B256),
     /// Lets the only voter continue from its database, without the entries that its log has lost.
     /// Replicas leave the membership, because they may have those entries.
@@ -104,7 +106,7 @@ impl ClusterRecovery {
     }
 
     /// Starts or resumes the cluster recovery. The caller calls [`Self::mark_complete`] after its
-    /// own last step. A new cluster id is written first, which isolates the member from the old
+    /// own last step. A new identity is written first, which isolates the member from the old
     /// cluster.
     pub fn run(
         self,
@@ -119,14 +121,26 @@ impl ClusterRecovery {
             // This is the last step of `force_single_member_cluster`.
             return Ok(maintenance.raft_log().save_catch_up_index(0)?);
         }
-        let node_id = maintenance.identity().node_id;
+
+        let mut identity = *maintenance.identity();
         let member = local_member(maintenance, survivor)?;
+        if let Self::NewCluster(cluster_id) = self {
+            let is_renamed = cluster_id != identity.cluster_id
+                || self.is_interrupted(datadir, maintenance, survivor);
+            let running_cluster =
+                if is_renamed { RunningClusterPolicy::Copy } else { RunningClusterPolicy::Refuse };
+            let is_replacement =
+                running_cluster.check_replacement(&member, &survivor.cluster_members)?;
+            let node_id = random_raft_id(node_number_from_raft_id(identity.node_id))?;
+            FoundingRecord::create(datadir, node_id, is_replacement)?;
+            identity = NodeIdentity { cluster_id, node_id };
+        }
+
+        let node_id = identity.node_id;
         let intent =
             ClusterRecoveryIntent { recovery: self, node_id, last: survivor.last_position };
         MarkerFile::CommandIntent.write(datadir, &intent)?;
-        if let Self::NewCluster(cluster_id) = self {
-            maintenance.set_cluster_id(cluster_id)?;
-        }
+        maintenance.set_identity(identity)?;
         Ok(force_single_member_cluster(
             maintenance.raft_log(),
             maintenance.applied_position(),

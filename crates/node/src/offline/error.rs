@@ -25,6 +25,14 @@ pub enum OfflineError {
     /// The target directory of a restore already contains a chain.
     #[error("{0} already contains a chain: specify a new directory")]
     DirectoryHasChain(PathBuf),
+    /// A majority of the cluster that a restore or a recovery would replace is running.
+    #[error(
+        "the old cluster still runs, at {}. To replace it, stop its members first. To repair one \
+         member, start it with an empty data directory, and it downloads the chain. For a copy \
+         beside the cluster, give a new --cluster-name",
+        .0.join(", ").escape_debug()
+    )]
+    OldClusterRuns(Vec<String>),
     /// A damaged shard cannot be rebuilt from the available data.
     #[error("cannot rebuild the damaged state: {0}")]
     NoRebuildSource(String),

@@ -395,6 +395,7 @@ fn failed_restore_leaves_no_partial_data() {
             &identity,
             file,
             MemberAddresses::default(),
+            RunningClusterPolicy::Refuse,
             &mut |_| {},
         );
         restored.map(|it| (it.blocks, it.was_already_restored)).map_err(|error| error.to_string())

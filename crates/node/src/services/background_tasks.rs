@@ -12,7 +12,7 @@ use crate::{
 };
 use blockraft_api::{ClusterStatus, TxSubmission};
 use blockraft_cluster::{
-    health::{ClusterStatusTask, LeaderFitness, PeerMonitor},
+    health::{ClusterStatusTask, FoundingRecord, LeaderFitness, PeerMonitor},
     maintenance::{BlockMaintenanceTask, StateScrubTask, StateScrubThrottle, audit_blocks},
     membership::{
         ChainAbandoned, ClusterBootstrapTask, LeaderDiscoveryTask, MembershipReconciler,
@@ -120,8 +120,10 @@ impl NodeTaskHandles {
         let peers = consensus.peers.clone();
         let kind = config.chain_kind(&chain.store);
         let faults = ActiveReadinessFaults::default();
+        let founding = FoundingRecord::load(&config.datadir, peers.local_id());
         let monitor =
-            Arc::new(PeerMonitor::new(chain.clone(), kind, peers.clone(), faults.clone()));
+            PeerMonitor::new(chain.clone(), kind, founding, peers.clone(), faults.clone());
+        let monitor = Arc::new(monitor);
         spawner.spawn_critical("peer monitor", monitor.clone().run());
         let launcher =
             TaskLauncher { config, builder, chain, peers: &peers, spawner, kind, faults, monitor };

@@ -9,6 +9,7 @@ use blockraft_api::{
     ExecutionEvidence, ExecutionWitness, ForkOpener, MinPosition, PositionMiss, ProofError,
     RpcBackend, RpcBackendError, RpcContext, TxTimeline, VisibleLogPosition, async_trait,
 };
+use blockraft_cluster::health::PeerMonitor;
 use blockraft_execution::BlockAttributes;
 use blockraft_external_blocks::{follow::FollowService, replay::BlockReplayService};
 use blockraft_pipeline::{
@@ -62,6 +63,7 @@ pub(super) fn build_rpc_context(
             builder: builder.clone(),
             reporter: tasks.reporter.clone(),
             peers: tasks.peers.clone(),
+            monitor: tasks.monitor.clone(),
             follow: tasks.follow.clone(),
             kind: tasks.kind,
             catch_up_barrier: AsyncMutex::default(),
@@ -76,6 +78,7 @@ struct NodeRpcBackend {
     builder: Arc<BlockBuilder>,
     reporter: Arc<ClusterReporter>,
     peers: PeerClient,
+    monitor: Arc<PeerMonitor>,
     follow: Arc<FollowService>,
     kind: MemberChainKind,
     /// The start time of the last read barrier that `catch_up_to` has passed. The lock is held
@@ -188,6 +191,11 @@ impl RpcBackend for NodeRpcBackend {
         let status = self.peers.raft.status();
         let status = status.borrow();
         status.members.iter().map(|it| (it.id, it.addresses.raft_addr.clone())).collect()
+    }
+
+    fn restored_at_ms(&self) -> Option<(u64, bool)> {
+        let founding = self.monitor.founding.get()?;
+        founding.has_served.then_some((founding.at_ms, founding.is_replacement))
     }
 
     fn replicating_members(&self) -> Vec<(u64, String)> {

@@ -3,15 +3,33 @@
 use alloy_primitives::{B256, keccak256};
 use blockraft_primitives::NodeId;
 use http::{HeaderName, HeaderValue};
+use serde::{Deserialize, Serialize};
 
 /// The header of `/readyz` with the cluster id, and each member's Raft id and hashed Raft address.
 pub const MEMBERSHIP_HEADER: HeaderName = HeaderName::from_static("x-blockraft-membership");
+/// The header of `/readyz` with the [`ClusterOrigin`].
+pub const ORIGIN_HEADER: HeaderName = HeaderName::from_static("x-blockraft-origin");
 
 /// The cluster id and the members that a node reports to the forwarder's health probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MembershipReport {
     cluster_id: B256,
     members: Vec<ReportedMember>,
+    /// The cluster's origin, which [`ORIGIN_HEADER`] carries.
+    pub origin: ClusterOrigin,
+}
+
+/// The facts by which a forwarder orders the clusters of one chain.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ClusterOrigin {
+    /// The hash of the chain's first block. Members of release 0.8.0 report none.
+    pub genesis_hash: Option<B256>,
+    /// The time at which the cluster began to serve after a restore or a recovery, in Unix
+    /// milliseconds.
+    pub restored_at_ms: Option<u64>,
+    /// Whether the restored cluster replaces the old one, instead of being a copy beside it.
+    pub is_replacement: bool,
 }
 
 /// A cluster member in a probed node's report.
@@ -43,7 +61,11 @@ impl MembershipReport {
         };
         let (cluster_id, items) = value.to_str().ok()?.split_once(';')?;
         let members = items.split(',').map(parse).collect::<Option<_>>()?;
-        Some(Self { cluster_id: cluster_id.parse().ok()?, members })
+        Some(Self {
+            cluster_id: cluster_id.parse().ok()?,
+            members,
+            origin: ClusterOrigin::default(),
+        })
     }
 
     /// Returns the Raft ids of the members.
@@ -60,6 +82,19 @@ impl MembershipReport {
     pub fn belongs_to(&self, other: &Self) -> bool {
         self.cluster_id == other.cluster_id
             && self.members.iter().any(|member| other.members.contains(member))
+    }
+
+    /// Returns whether the reporting process belongs to a cluster that has replaced `other`.
+    pub fn replaces(&self, other: &Self) -> bool {
+        self.origin.is_replacement && self.is_restored_after(other)
+    }
+
+    /// Returns whether the reporting process belongs to a later cluster of the chain of `other`.
+    pub fn is_restored_after(&self, other: &Self) -> bool {
+        let hashes = self.origin.genesis_hash.zip(other.origin.genesis_hash);
+        hashes.is_none_or(|(own, other)| own == other)
+            && self.origin.restored_at_ms > other.origin.restored_at_ms
+            && !self.belongs_to(other)
     }
 }
 

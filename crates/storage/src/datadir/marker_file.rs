@@ -9,8 +9,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A small file in a data directory that records an unfinished command, a restored backup or the
-/// addresses of peers.
+/// A small file in a data directory that records an unfinished command, the origin of the cluster
+/// or the addresses of peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MarkerFile {
     /// Describes an unfinished `recover` or `snapshot restore`. It is written before the command's
@@ -18,6 +18,8 @@ pub enum MarkerFile {
     CommandIntent,
     /// Describes the backup that the chain was restored from.
     RestoredBackup,
+    /// Records when a restore or a recovery founded the cluster.
+    ClusterFounding,
     /// Lists the addresses that the cluster has had, and those that this member must not dial.
     PeerAddresses,
 }
@@ -44,6 +46,7 @@ impl MarkerFile {
         datadir.join(match self {
             Self::CommandIntent => "INTENT",
             Self::RestoredBackup => "RESTORED",
+            Self::ClusterFounding => "FOUNDED",
             Self::PeerAddresses => "ADDRESSES",
         })
     }

@@ -190,9 +190,9 @@ impl MaintenanceStore {
         &self.identity
     }
 
-    /// Changes the directory's cluster id, so that it can join another cluster with the same chain.
-    pub fn set_cluster_id(&mut self, cluster_id: B256) -> Result<(), StorageError> {
-        let identity = NodeIdentity { cluster_id, ..self.identity };
+    /// Changes the directory's cluster id and node id, so that it can found another cluster with
+    /// the same chain.
+    pub fn set_identity(&mut self, identity: NodeIdentity) -> Result<(), StorageError> {
         self.dir.write_identity(&identity)?;
         self.identity = identity;
         Ok(())

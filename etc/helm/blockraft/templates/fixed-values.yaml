@@ -1,7 +1,7 @@
 {{- /* Refuses an upgrade that changes what the running chain was made from. `lookup` finds nothing without a cluster. */}}
 {{- if and .Release.IsUpgrade .Values.upgradeCheck }}
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "blockraft.name" .) }}
-{{- /* A recovery changes the name and the founders of a release without pods. */}}
+{{- /* A recovery changes the founders, and perhaps the name, of a release without pods. */}}
 {{- if and $running (gt (int $running.spec.replicas) 0) }}
 {{- $advice := "Repeat the value of the installation, or add --reset-then-reuse-values. upgradeCheck=false skips this check" }}
 {{- if ne (get $running.spec.template.metadata.annotations "checksum/genesis") (sha256sum .Values.genesis) }}

@@ -23,6 +23,7 @@ use std::{
 /// The kinds of files in a data directory. `N` stands for a number.
 const DATADIR_FILE_KINDS: &[&str] = &[
     "CURRENT",
+    "FOUNDED",
     "INTENT",
     "LOCK",
     "cluster-name",

@@ -129,11 +129,7 @@ async fn last_surviving_member_continues_alone_after_forced_recovery() {
 
     let survey = run_on_datadir(&survivor, &["recover"]).unwrap();
     assert_eq!((&survey["members"], &survey["isAlone"]), (&json!([1, 2, 3]), &json!(false)));
-    let force_new_cluster = ["recover", "--force-new-cluster", "--cluster-name"];
-    let refused =
-        run_on_datadir(&survivor, &[&force_new_cluster[..], &["blockraft"]].concat()).unwrap_err();
-    assert!(refused.contains("is already named blockraft"), "{refused}");
-    let recover = || run_on_datadir(&survivor, &[&force_new_cluster[..], &["phoenix"]].concat());
+    let recover = || run_on_datadir(&survivor, &["recover", "--force-new-cluster"]);
     assert_eq!(recover().unwrap()["wasComplete"], false);
     assert_eq!(recover().unwrap()["wasComplete"], true);
 
@@ -160,9 +156,6 @@ async fn last_surviving_member_continues_alone_after_forced_recovery() {
         run_member_command(&lost, &["list"]),
         Err(OperatorRequestError::NoLeader.to_string())
     );
-    net.nodes[0].kill();
-    let refused = recover().unwrap_err();
-    assert!(refused.contains("is already named phoenix"), "{refused}");
 }
 
 /// Simulates a disk replacement: deletes a node's data directory, and initialises it again with the

@@ -50,22 +50,6 @@ fn restore_hint_does_not_suggest_a_loopback_address() {
 }
 
 #[test]
-fn restore_warns_only_of_the_default_cluster_name() {
-    let dir = tempfile::tempdir().unwrap();
-    let _net = Devnet::start_nodes(1, dir.path(), &[], &[]);
-    expect_success(dir.path(), "snapshot save backup --datadir node-1");
-    for (options, warns) in [
-        ("--datadir a", true),
-        ("--datadir b -o json", true),
-        ("--datadir c --cluster-name second", false),
-    ] {
-        let line = format!("snapshot restore backup --member 1=a:1/a:2 {options}");
-        let text = expect_success(dir.path(), &line);
-        assert_eq!(text.contains("has the default name"), warns, "{text}");
-    }
-}
-
-#[test]
 fn upgrade_check_reaches_a_member_with_a_certificate_for_another_name() {
     let dir = tempfile::tempdir().unwrap();
     let port = reserve_ports(2);

@@ -2,6 +2,7 @@
 //! with their cluster.
 
 mod relocation;
+mod replaced_clusters;
 
 use crate::cluster::{
     distributed_execution::wait_for_agreed_leader,
@@ -260,29 +261,17 @@ async fn sole_voter_refuses_to_start_until_its_lost_log_is_restored_or_abandoned
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restored_node_never_serves_alongside_a_cluster_with_the_same_name() {
+async fn backup_that_is_restored_on_all_members_gives_one_chain() {
     let (dir, mut net) = start_devnet_led_by_first().await;
     let backup = dir.path().join("backup");
     run_on_datadir(&net.node(1).datadir, &["snapshot", "save", backup.to_str().unwrap()]).unwrap();
     send_first_transfer(&mut net, 1, 1).await;
 
-    // Restore the backup on one member of the running cluster: the first transaction that it
-    // accepts must reach that cluster.
-    kill_and_wait(net.node(3)).await;
-    restore_from_backup(net.node(3), &backup);
-    net.node(3).restart();
-    let (hash, raw) = signed_transfer(&net.keys[2], 0, Address::repeat_byte(1));
-    let client = net.node(3).client();
-    let send =
-        async || rpc_call(&client, "eth_sendRawTransaction", vec![raw.clone().into()]).await.ok();
-    eventually("it takes a transaction", POLL_TIMEOUT, send).await;
-    wait_for_receipt(&net.node(1).client(), hash).await;
-
-    // Restore the backup on all members: one continues the chain, and the others report how to join
-    // it.
+    // One node continues the chain, and the others report how to join it.
     for node in &mut net.nodes {
         kill_and_wait(node).await;
-        let _ = fs::remove_dir_all(node.datadir.with_extension("old"));
+    }
+    for node in &net.nodes {
         restore_from_backup(node, &backup);
     }
     net.node(2).restart();
@@ -444,47 +433,4 @@ async fn leader_with_a_wrong_state_root_rejoins_and_followers_keep_their_data() 
         assert_eq!(identities(&net)[1..], before[1..], "run {run}");
         assert_only_exportable(&net.node(1).datadir);
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn node_restored_from_backup_keeps_its_new_blocks_when_its_former_cluster_returns() {
-    let (dir, mut net) = start_devnet_led_by_first().await;
-    let backup = dir.path().join("backup");
-    run_on_datadir(&net.node(1).datadir, &["snapshot", "save", backup.to_str().unwrap()]).unwrap();
-    for node in &mut net.nodes {
-        kill_and_wait(node).await;
-    }
-    restore_from_backup(net.node(1), &backup);
-    net.node(1).restart();
-    wait_until_ready(net.node(1)).await;
-    let (hash, _) = send_first_transfer(&mut net, 1, 1).await;
-
-    net.node(2).restart();
-    net.node(3).restart();
-    // The advice follows the colon once the node has decided to keep its chain.
-    wait_for_fault(net.node(1), "belongs: ").await;
-    wait_for_receipt(&net.node(1).client(), hash).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn unused_restored_node_rejoins_its_former_cluster_also_after_a_crash() {
-    let (dir, mut net) = start_devnet_led_by_first().await;
-    let backup = dir.path().join("backup");
-    run_on_datadir(&net.node(1).datadir, &["snapshot", "save", backup.to_str().unwrap()]).unwrap();
-    for node in &mut net.nodes {
-        kill_and_wait(node).await;
-    }
-    restore_from_backup(net.node(1), &backup);
-    net.node(1).restart();
-    wait_until_ready(net.node(1)).await;
-    // The database now has the new membership, and no longer shows that it was restored.
-    persist_applied_state(net.node(1));
-    kill_and_wait(net.node(1)).await;
-
-    net.node(2).restart();
-    net.node(3).restart();
-    wait_until_ready(net.node(2)).await;
-    let (hash, _) = send_first_transfer(&mut net, 2, 1).await;
-    net.node(1).restart();
-    wait_for_receipt(&net.node(1).client(), hash).await;
 }
