@@ -79,7 +79,10 @@ impl LaunchedNode {
     /// Shuts down gracefully. In order: closes the Engine API port; fails `/readyz` while still
     /// serving, so that clients move elsewhere; closes WebSockets; transfers leadership; closes the
     /// RPC port; persists the applied state.
-    pub async fn shutdown(self) {
+    ///
+    /// # Errors
+    /// [`NodeError::LastWriteFailed`]; the member has stopped nevertheless.
+    pub async fn shutdown(self) -> Result<(), NodeError> {
         self.rpc.stop_engine_api();
         self.rpc.drain(self.drain).await;
         let rpc_deadline = Instant::now() + RPC_STOP_TIMEOUT;
@@ -87,7 +90,7 @@ impl LaunchedNode {
         self.rpc.stop();
         // Connections that stay open longer are closed.
         let _ = tokio::time::timeout_at(rpc_deadline, self.rpc.stopped()).await;
-        self.services.shutdown().await;
+        self.services.shutdown().await
     }
 }
 

@@ -77,7 +77,8 @@ pub struct PersistentForkOptions {
 /// Storage options: history retention and memory limits.
 #[derive(Clone, Debug, Default)]
 pub struct StorageOptions {
-    /// Number of recent blocks whose state remains readable.
+    /// Number of recent blocks whose state remains readable; see
+    /// [`Store::choose_state_retention`].
     pub state_history_blocks: Option<u64>,
     /// Number of recent blocks that are retained with their receipts; all if `None`. A block whose
     /// state is retained is never pruned.

@@ -90,6 +90,12 @@ pub enum NodeError {
     /// The background state check found damaged state, and no other member can lead.
     #[error("the state on disk is damaged: {0}: run `blockraft db repair`")]
     StateDamaged(String),
+    /// The applied state could not be written while the node stopped.
+    #[error(
+        "the node could not write its state before it stopped: {0}. Its Raft log has the missing \
+         changes: keep the whole data directory, and check the disk before the next start"
+    )]
+    LastWriteFailed(#[source] Box<Self>),
     /// The port for other nodes cannot be opened.
     #[error("cannot listen for other nodes on {address} (check --raft-addr): {source}")]
     PeerListenFailed {

@@ -242,7 +242,10 @@ impl NodeServices {
     }
 
     /// Stops Raft and all tasks, and persists the applied state.
-    pub async fn shutdown(self) {
+    ///
+    /// # Errors
+    /// [`NodeError::LastWriteFailed`]; the services have stopped nevertheless.
+    pub async fn shutdown(self) -> Result<(), NodeError> {
         let node_id = self.node_id();
         if let Err(error) = self.tasks.peers.raft.shutdown().await {
             tracing::warn!(%error, "Raft did not shut down cleanly; the next start will recover from the log");
@@ -254,7 +257,7 @@ impl NodeServices {
                 "timed out waiting for background tasks to stop; continuing the shutdown"
             );
         }
-        self.persister.stop().await;
+        let persisted = self.persister.stop().await;
         let chain = self.chain;
         let flushed = tokio::task::spawn_blocking(move || chain.trie.flush()).await;
         if let Ok(Err(error)) = flushed {
@@ -264,6 +267,7 @@ impl NodeServices {
             );
         }
         tracing::info!(node_id = node_number_from_raft_id(node_id), "node stopped");
+        persisted.map_err(|error| NodeError::LastWriteFailed(Box::new(error)))
     }
 
     /// Transfers leadership to another voter, if this member leads.

@@ -16,6 +16,7 @@ pub(crate) mod distributed_execution;
 mod engine_api;
 mod engine_driven_chains;
 mod execution_audit;
+mod failed_last_write;
 mod failover;
 mod first_state;
 mod full_disk;

@@ -29,12 +29,11 @@ pub(crate) fn run(
     let genesis = with_fork(args, build_genesis(args)?)?;
     let mut text = Vec::new();
     genesis.write_json(&mut text)?;
+    text.push(b'\n');
     let Some(file) = &args.out else {
-        terminal_output::print_result(&String::from_utf8(text)?);
-        output_file::sync_stdout().context("cannot write to standard output")?;
+        output_file::write_standard_output(&text).context("cannot write to standard output")?;
         return Ok(ExitCode::SUCCESS);
     };
-    text.push(b'\n');
     let written =
         AtomicFileWriter::create_new(file).and_then(|file| file.with_content(&text)?.publish_new());
     written

@@ -183,14 +183,14 @@ pub(crate) async fn serve_until_stopped(
         stop = stop => { stop?; None }
         error = node.wait_for_failure() => Some(error),
     };
-    tokio::select! {
-        () = node.shutdown() => {}
+    let stopped = tokio::select! {
+        stopped = node.shutdown() => stopped,
         interrupt = signals::wait_for_second_interrupt() => {
             interrupt?;
             return Ok(ExitCode::from(130));
         }
-    }
-    match failed {
+    };
+    match failed.or_else(|| stopped.err()) {
         None => Ok(ExitCode::SUCCESS),
         Some(error) => Err(error.into()),
     }
@@ -198,7 +198,7 @@ pub(crate) async fn serve_until_stopped(
 
 fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
     // Contradicting flags are refused before a directory is made.
-    resolve_history_retention(&args)?;
+    BlockRetention::resolve_state_history(args.history, args.blocks, BlockRetention::Full)?;
     args.submission_rules()?;
     let datadir =
         args.datadir.take().context("no data directory is configured: specify --datadir")?;
@@ -355,7 +355,7 @@ pub(crate) fn common_node_config(
             runtime: RpcRuntime::Shared,
         },
         storage: StorageOptions {
-            state_history_blocks: Some(resolve_history_retention(args)?.block_count()),
+            state_history_blocks: args.history.map(BlockRetention::block_count),
             retained_blocks: args.blocks.map(BlockRetention::block_count),
             trie_memory_bytes: args.trie_memory.map(|mib| mib as usize * (1 << 20)),
             trie_checkpoint: args.trie_checkpoint.unwrap_or(false),
@@ -380,12 +380,6 @@ pub(crate) fn common_node_config(
         follow_chain: Default::default(),
         datadir,
     })
-}
-
-fn resolve_history_retention(args: &NodeArgs) -> anyhow::Result<BlockRetention> {
-    let default =
-        BlockRetention::Blocks(blockraft_primitives::limits::STATE_HISTORY_BLOCK_COUNT_DEFAULT);
-    BlockRetention::resolve_state_history(args.history, args.blocks, default)
 }
 
 /// Returns the node id of a data directory whose imported or followed chain can be served without

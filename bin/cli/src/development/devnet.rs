@@ -107,8 +107,8 @@ pub(crate) fn run(mut args: DevnetArgs, format: OutputFormat) -> anyhow::Result<
         let outcome =
             supervise(&plan, &directory, listener, &mut supervisor, file_errors, format).await;
         terminal_output::print_progress("stopping all nodes ...");
-        supervisor.stop_all().await;
-        outcome.map(|()| ExitCode::SUCCESS)
+        let stopped = supervisor.stop_all().await;
+        outcome.and(stopped).map(|()| ExitCode::SUCCESS)
     })
 }
 

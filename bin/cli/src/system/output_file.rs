@@ -69,6 +69,12 @@ pub(crate) fn write_in_place<T>(
     Ok(result)
 }
 
+/// Writes the content of a file to standard output, and syncs it. A closed pipe is an error.
+pub(crate) fn write_standard_output(bytes: &[u8]) -> io::Result<()> {
+    io::stdout().write_all(bytes)?;
+    sync_stdout()
+}
+
 /// Syncs standard output if it is redirected to a regular file.
 pub(crate) fn sync_stdout() -> io::Result<()> {
     io::stdout().flush()?;

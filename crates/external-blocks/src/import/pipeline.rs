@@ -83,6 +83,7 @@ pub fn import_chain<R: Read + Send>(
     if let Some(record) = source.read_settings()? {
         chain.adopt_settings(record)?;
     }
+    store.record_state_retention()?;
     let spec = &chain.rules.spec().clone();
     let writes = WriteBehindQueue::default();
     let mut progress = ChainImportProgress::default();

@@ -61,7 +61,7 @@ fn rpc_is_served_while_the_raft_runtime_is_blocked() {
     // This client blocks the only worker of Raft's runtime until it has its response.
     let logs = raft.spawn(async move { client.call("eth_getLogs", json!([{}])) });
     assert_eq!(raft.block_on(logs).unwrap(), json!([]));
-    raft.block_on(node.shutdown());
+    raft.block_on(node.shutdown()).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -79,5 +79,5 @@ async fn member_shuts_down_when_a_task_panics() {
         failed.to_string(),
         "the block building task ended unexpectedly: see the node's log for the cause"
     );
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }

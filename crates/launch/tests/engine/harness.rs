@@ -238,7 +238,7 @@ impl EngineCluster {
 
     /// Stops a node.
     pub(crate) async fn stop_node(&mut self, id: u64) {
-        self.nodes[id as usize - 1].take().unwrap().shutdown().await;
+        self.nodes[id as usize - 1].take().unwrap().shutdown().await.unwrap();
     }
 
     /// Stops all nodes, and asserts that none has found faulty execution.
@@ -248,7 +248,7 @@ impl EngineCluster {
             assert_eq!(client.call("blockraft_evidence", json!([])).await, json!([]), "node {id}");
         }
         for node in self.nodes.iter_mut().filter_map(Option::take) {
-            node.shutdown().await;
+            node.shutdown().await.unwrap();
         }
     }
 

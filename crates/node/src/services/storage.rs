@@ -34,8 +34,6 @@ pub(super) async fn open_storage(
 ) -> Result<(Arc<BlockBuilder>, Option<ForkBaseTask>), NodeError> {
     let mut options =
         StoreOptions { is_durable: !config.storage.is_temporary, ..StoreOptions::default() };
-    options.state_history_blocks =
-        config.storage.state_history_blocks.unwrap_or(options.state_history_blocks);
     options.retained_blocks = config.storage.retained_blocks.unwrap_or(options.retained_blocks);
     let mut store = open_store(&config.datadir, options, DATADIR_LOCK_TIMEOUT, spawner).await?;
     let config = config.clone();
@@ -49,9 +47,10 @@ pub(super) async fn open_storage(
         }
         renew_raft_id_if_needed(&mut store, &config.datadir)?;
         check_configured_members(&config.raft.members.iter().cloned().collect(), &store)?;
+        store.choose_state_retention(config.storage.state_history_blocks)?;
         let is_driven = config.chain_kind(&store).mode == MemberMode::ConsensusClient;
-        if is_driven && options.state_history_blocks < ENGINE_REORG_BLOCK_COUNT_MAX {
-            let got = options.state_history_blocks;
+        if is_driven && store.state_retention_blocks() < ENGINE_REORG_BLOCK_COUNT_MAX {
+            let got = store.state_retention_blocks();
             let expected = ENGINE_REORG_BLOCK_COUNT_MAX;
             return Err(NodeError::HistoryTooShort { got, expected });
         }
@@ -96,6 +95,7 @@ pub(super) async fn open_storage(
         if let Some(base) = &base {
             store.set_fork_base(Arc::new(base.clone()));
         }
+        store.record_state_retention()?;
         let chain =
             chain::open_chain(store.clone(), block_options, trie_memory_bytes(&config))?;
         chain.set_fork_backend(base);
@@ -184,7 +184,7 @@ impl BlockPersistenceHandle {
                         %error,
                         "failed to persist the state, so the node is shutting down; check the disk before restarting it"
                     );
-                    // A node that is stopping does not listen any more.
+                    // The receiver is gone if the start has failed.
                     let _ = failure.send(error.into());
                 }
             })
@@ -197,11 +197,16 @@ impl BlockPersistenceHandle {
         (&mut self.failure_receiver).await.unwrap_or(NodeError::task_ended("persister thread"))
     }
 
-    /// Persists the remaining blocks, and waits for the thread to exit.
-    pub(super) async fn stop(self) {
-        self.persistence.stop();
-        // A panic of that thread has been reported already.
-        let _ = tokio::task::spawn_blocking(move || self.thread.join()).await;
+    /// Persists the remaining blocks, and waits for the thread to exit. Returns a failure that
+    /// [`Self::wait_for_failure`] has not reported.
+    pub(super) async fn stop(self) -> Result<(), NodeError> {
+        let Self { persistence, thread, mut failure_receiver } = self;
+        persistence.stop();
+        let joined = tokio::task::spawn_blocking(move || thread.join()).await;
+        if !matches!(joined, Ok(Ok(()))) {
+            return Err(NodeError::task_ended("persister thread"));
+        }
+        failure_receiver.try_recv().map_or(Ok(()), Err)
     }
 }
 

@@ -14,6 +14,8 @@ use std::{
 /// The marker files in a data directory that describe its chain, and become invalid when that chain
 /// is replaced.
 pub(crate) const CHAIN_MARKER_FILES: [&str; 3] = ["HOLD", "INHERITED", "UNLOGGED"];
+/// The file that records the retention of states. It outlives the chain.
+pub(crate) const RETENTION_FILE: &str = "RETENTION";
 /// The name prefix of the folder of a database from a state transfer or restore. The generation's
 /// number follows it.
 pub(super) const GENERATION_PREFIX: &str = "generation-";
@@ -83,6 +85,7 @@ impl DataFolderKind {
                     LOCK_FILE,
                     GENESIS_FILE,
                     IDENTITY_FILE,
+                    RETENTION_FILE,
                     DOWNLOAD_CURSOR_FILE,
                     RETIRED_INFO_FILE,
                     CURRENT_GENERATION_FILE,

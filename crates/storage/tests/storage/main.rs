@@ -18,6 +18,7 @@ mod power_cuts;
 mod retirement;
 mod segments;
 mod state;
+mod state_retention;
 mod state_transfer;
 mod unwind;
 mod unwind_crash;

@@ -55,3 +55,13 @@ fn check_every_server(open_output: fn() -> Stdio) {
         assert!(server.stop("TERM").success(), "{line}");
     }
 }
+
+#[test]
+fn genesis_fails_if_its_pipe_is_closed() {
+    let (reader, writer) = io::pipe().unwrap();
+    drop(reader);
+    let mut genesis = blockraft_command(&["genesis", "--chain-id", "7", "--free-gas"]);
+    let output = genesis.stdout(writer).output().unwrap();
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("Broken pipe"), "{output:?}");
+}

@@ -264,8 +264,9 @@ impl<'a> DevnetSupervisor<'a> {
         )
     }
 
-    /// Sends SIGTERM to every node, and kills those that do not exit in time.
-    pub(super) async fn stop_all(mut self) {
+    /// Sends SIGTERM to every node, and kills those that do not exit in time. Fails if a node has
+    /// not written its state.
+    pub(super) async fn stop_all(mut self) -> anyhow::Result<()> {
         if self.listener.take().is_some() {
             // If this fails, the next run replaces the socket.
             let _ = fs::remove_file(self.plan.root_dir.join(DEVNET_SOCKET_NAME));
@@ -275,14 +276,28 @@ impl<'a> DevnetSupervisor<'a> {
             // A paused process handles the signal only when it continues.
             process.send_signal(Signal::SIGCONT);
         }
+
         let deadline = Instant::now() + GRACEFUL_STOP_TIMEOUT;
+        let mut failures = Vec::new();
         for process in &mut self.processes {
-            if !process.wait_for_exit(deadline).await {
+            let has_exited = process.wait_for_exit(deadline).await;
+            if !has_exited {
                 terminal_output::print_progress("killing a node that did not shut down in time");
                 process.send_signal(Signal::SIGKILL);
                 process.wait_for_exit(Instant::now() + PROCESS_EXIT_TIMEOUT).await;
             }
+            let has_failed = process.exit_status().and_then(|status| status.code()) == Some(1);
+            if let Some(node) = self.plan.node(process.id).filter(|_| has_failed || !has_exited) {
+                let log = node.log_path();
+                failures.push(format!(
+                    "node {} did not stop cleanly: see {}",
+                    node.id,
+                    log.display()
+                ));
+            }
         }
+        ensure!(failures.is_empty(), "{}", failures.join("; "));
+        Ok(())
     }
 
     fn spawn(&mut self, node: &DevnetNodePlan, is_announced: bool) -> anyhow::Result<()> {

@@ -85,8 +85,10 @@ pub(super) fn convert_to_backup(
         let mut source = LiveBackupSource::connect(&config.datadir)?;
         Ok(save_backup_to_file(&mut source, &backup, &mut copy_progress_printer("checked"))?)
     });
-    runtime.block_on(node.shutdown());
-    saved.map(|_| backup)
+    let stopped = runtime.block_on(node.shutdown());
+    saved?;
+    stopped?;
+    Ok(backup)
 }
 
 async fn load_with_progress(file: AnvilStateFile, node: &LaunchedNode) -> anyhow::Result<()> {

@@ -4,6 +4,7 @@
 //! **Invariant:** a save succeeds only after what it wrote has passed the checks of
 //! [`BackupReader::verify`].
 
+mod diff_spool;
 mod generations;
 mod incremental;
 mod manifest;
@@ -26,7 +27,7 @@ use super::{
     backup_file::{BackupFileWriter, SourceGenesis},
     for_each_base_value_range, for_each_part,
 };
-use crate::{AtomicFileWriter, StorageError};
+use crate::{AtomicFileWriter, StorageError, datadir::DataDir};
 use alloy_primitives::B256;
 use blockraft_primitives::ClusterGenesis;
 use std::{io::Write, panic::resume_unwind, path::Path, sync::mpsc, thread};
@@ -261,10 +262,16 @@ impl BackupPartCopier<'_, '_> {
         sink: &mut BackupPartSink<'_>,
     ) -> Result<(), StateTransferError> {
         for_each_base_value_range(self.source, genesis, |part| Ok(sink(&part)?))?;
-        for attachment in self.source.attachments() {
-            sink(&StateTransferPart::Attachment(attachment.clone()))?;
+        for attachment in self.attachments()? {
+            sink(&StateTransferPart::Attachment(attachment))?;
         }
         Ok(sink(position)?)
+    }
+
+    /// Returns the source's attachments, and its retention of states.
+    fn attachments(&self) -> Result<Vec<BackupAttachment>, StorageError> {
+        let retention = DataDir::new(self.source.datadir()).state_retention_attachment()?;
+        Ok(self.source.attachments().iter().cloned().chain(retention).collect())
     }
 
     fn copy_parts(

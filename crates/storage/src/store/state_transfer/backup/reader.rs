@@ -31,7 +31,7 @@ use std::{
 /// An opened backup of this or an earlier release.
 pub struct BackupReader {
     path: PathBuf,
-    /// The space in which the accounts of the genesis are sorted.
+    /// The space in which the accounts of the genesis are sorted, and a stream's state is kept.
     workspace: Arc<dyn GenesisWorkspace>,
     /// The first file, which has been read at most up to the end of the genesis.
     content: OpenedBackupFile,
@@ -152,7 +152,7 @@ impl BackupReader {
     }
 
     /// Reads the whole backup and checks its checksums, its chain of blocks and its state roots.
-    /// Writes nothing. `genesis` is used if the backup contains none.
+    /// `genesis` is used if the backup contains none.
     ///
     /// # Errors
     /// The backup cannot be restored.
@@ -175,7 +175,7 @@ impl BackupReader {
             BackupProgressMeter::new(2 * keys, (head + 1).saturating_sub(first_block), progress);
         match backup.files {
             Some(_) => verify_backup_files(backup, genesis, &mut meter),
-            None => verify_backup_stream(backup, genesis, &mut meter),
+            None => verify_backup_stream(backup, genesis, &*self.workspace, &mut meter),
         }
     }
 }
@@ -197,8 +197,8 @@ impl BackupPartSequence {
 }
 
 impl Store {
-    /// Builds a new, uninstalled database of blocks and state from a backup. The store itself does
-    /// not change.
+    /// Builds a new, uninstalled database of blocks and state from a backup. The directory records
+    /// the backup's retention of states, and the store itself does not change.
     ///
     /// # Errors
     /// [`StorageError::Corrupt`] when the backup is damaged,
@@ -243,11 +243,14 @@ impl Store {
     ) -> Result<StagedGeneration, StorageError> {
         let mut download = self.start_download(backup.plan)?;
         let position = loop {
-            match backup.read_part()? {
+            match backup.read_part_or_attachment()? {
                 None => {
                     return Err(damaged_backup_error(backup.file.path(), "the file is truncated"));
                 }
                 Some(StateTransferPart::Position(position)) => break position,
+                Some(StateTransferPart::Attachment(attachment)) => {
+                    self.dir().restore_state_retention(&attachment)?;
+                }
                 Some(part) => download.write_part(part).map_err(|error| match error {
                     StateTransferError::Storage(error) => backup.attribute_to_current_file(error),
                     error => damaged_backup_error(backup.file.path(), error),

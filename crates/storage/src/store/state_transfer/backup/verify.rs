@@ -1,4 +1,4 @@
-//! Checks that a backup can be restored, without writing anything.
+//! Checks that a backup can be restored. Only a large stream needs temporary files.
 //!
 //! The first pass checks the order of the parts, the chain of blocks, the position, and the state
 //! root at the base block. It also merges the diffs, which follow the state. A second pass
@@ -7,6 +7,7 @@
 
 use super::{
     BackupProgressMeter,
+    diff_spool::StateDiffSpool,
     multi_file_reader::BackupPartSequence,
     state_root::{MergedStateChanges, StreamingStateHasher},
 };
@@ -21,16 +22,15 @@ use crate::{
 };
 use alloy_primitives::B256;
 use blockraft_primitives::{
-    ClusterGenesis, DevelopmentChainState, PoolTransactionRecord, RaftLogPosition,
-    ReplicatedSettings, StateDiff, StoredClusterSettings,
+    ClusterGenesis, DevelopmentChainState, GenesisWorkspace, PoolTransactionRecord,
+    RaftLogPosition, ReplicatedSettings, StateDiff, StoredClusterSettings,
 };
 use blockraft_trie::{SubtrieRoot, assemble_state_root};
 use std::{fmt::Display, path::Path, sync::mpsc::Receiver};
 
 /// The approximate memory of a changed slot. An account counts as two.
 const CHANGED_KEY_BYTES: usize = 75;
-/// Maximum size of the changes that one pass of a backup's verification holds, and of a streamed
-/// backup's state that is buffered for the second pass.
+/// Maximum size of the changes that one pass of a backup's verification holds.
 const BUFFER_BYTES_MAX: u64 = 300 << 20;
 
 /// A summary of a backup that has passed verification.
@@ -44,9 +44,8 @@ pub struct VerifiedBackup {
     pub head: BlockNumberAndHash,
     /// The last log entry that the backed-up state has applied.
     pub applied_position: Option<RaftLogPosition>,
-    /// The last block whose state root was recomputed. It is below the head for a large stream,
-    /// which can be read only once, and `None` where the backup's format or a missing genesis
-    /// allows no such check.
+    /// The last block whose state root was recomputed: the head, or `None` where the backup's
+    /// format or a missing genesis allows no such check.
     pub last_verified_root_block: Option<u64>,
 }
 
@@ -118,32 +117,36 @@ pub(super) fn run_head_root_passes(
     Ok(())
 }
 
-/// Verifies a backup that can be read only once. The root at the last block is checked if state and
-/// diffs fit into memory.
+/// Verifies a backup that can be read only once. Its state and its diffs are kept in `workspace`
+/// for the later passes.
 pub(super) fn verify_backup_stream(
     mut backup: BackupPartSequence,
     genesis: Option<&ClusterGenesis>,
+    workspace: &dyn GenesisWorkspace,
     meter: &mut BackupProgressMeter<'_>,
 ) -> Result<VerifiedBackup, StorageError> {
-    let mut state = Some(Vec::new());
-    let mut bytes = 0;
-    let bytes_max = buffer_bytes();
-    let mut retain = |part: StateTransferPart| {
-        let StateTransferPart::State(range) = &part else { return };
-        bytes += range.diff.len();
-        match &mut state {
-            Some(parts) if bytes <= bytes_max => parts.push(part),
-            _ => state = None,
+    let base = backup.plan.base.0;
+    let mut state = StateDiffSpool::new(workspace);
+    let mut diffs = StateDiffSpool::new(workspace);
+    let mut retain = |part: StateTransferPart| match part {
+        StateTransferPart::State(range) => state.append(&[range.diff]),
+        StateTransferPart::Blocks(range) if range.last > base => {
+            let skipped = range.diffs.len().saturating_sub((range.last - base) as usize);
+            diffs.append(&range.diffs[skipped..]);
         }
+        _ => {}
     };
-    let (mut verified, pass) = run_first_pass(&mut backup, genesis, meter, &mut retain)?;
-    if let Some((mut pass, state)) = pass.filter(|pass| pass.next_pass_changes.is_none()).zip(state)
-    {
-        for part in &state {
-            meter.record_part(part);
-            pass.add_part(part)?;
+    let (mut verified, mut next) = run_first_pass(&mut backup, genesis, meter, &mut retain)?;
+
+    while let Some(mut pass) = next {
+        state.for_each(|range| pass.hasher.add_range(range))?;
+        if let Some(changes) = &mut pass.next_pass_changes {
+            diffs.for_each(|diff| {
+                changes.add_diff(diff);
+                Ok(())
+            })?;
         }
-        pass.finish()?;
+        next = pass.finish()?;
         verified.last_verified_root_block = Some(verified.head.0);
     }
     Ok(verified)
@@ -353,7 +356,7 @@ impl BackupStateRootPass {
     }
 }
 
-/// Returns the size of each of the two buffers that a verification may hold at once.
+/// Returns the size of each of the two sets of changes that a verification may hold at once.
 fn buffer_bytes() -> usize {
     (ResourceBudget::current().memory_bytes / 6).min(BUFFER_BYTES_MAX) as usize
 }
