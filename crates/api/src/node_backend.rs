@@ -71,12 +71,13 @@ pub trait RpcBackend: Send + Sync {
     /// Returns the wall-clock time in seconds since 1970.
     fn unix_seconds(&self) -> u64;
 
-    /// Returns the Merkle proof of an account and its slots at a block. Blocking. Like
-    /// [`Self::state_root_with_changes`] and [`Self::execution_witness`], it fails soon after
-    /// `is_cancelled` returns `true`.
+    /// Returns the Merkle proof of an account and its slots in the state that a block's header
+    /// commits to, with `changes` on top. Blocking. Like [`Self::state_root_with_changes`] and
+    /// [`Self::execution_witness`], it fails soon after `is_cancelled` returns `true`.
     fn account_proof(
         &self,
         block: u64,
+        changes: Option<&StateDiff>,
         address: Address,
         slots: &[U256],
         is_cancelled: &dyn Fn() -> bool,

@@ -188,20 +188,17 @@ impl ReplicatedChain {
         *self.base_fee_history.lock() = history;
     }
 
-    /// Proves an account and some of its slots at a block (EIP-1186).
+    /// Proves an account and some of its slots (EIP-1186) in the state that a block's header
+    /// commits to, with `changes` on top.
     pub fn prove_account(
         &self,
         number: u64,
+        changes: Option<&StateDiff>,
         address: Address,
         slots: &[U256],
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<AccountProof, ChainError> {
-        let edits = self
-            .store
-            .development_state()
-            .account_edits_at_block(number)
-            .map(|edits| edits.merged_diff());
-        let proof = self.trie.prove_account(number, edits.as_deref(), address, slots, is_cancelled);
+        let proof = self.trie.prove_account(number, changes, address, slots, is_cancelled);
         proof.inspect_err(|error| self.divergence.report_if_wrong_state(error, None))
     }
 

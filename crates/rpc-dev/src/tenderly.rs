@@ -186,7 +186,7 @@ fn simulate_transaction(
     let overrides = (state.clone(), header.clone());
     let mut simulation =
         CallSimulation::at_block(api, block.unwrap_or_default(), overrides, cancel)?;
-    let request = request.into_call_request()?;
+    let request = request.into_call_request(cancel)?;
     let tx = simulation.build_tx_env(request.clone())?;
     let result = simulation
         .run(tx.clone())?

@@ -1,5 +1,6 @@
 //! The context of RPC methods: shared state, worker threads, and client connections.
 
+mod account_edits;
 pub(crate) mod address_book;
 pub(crate) mod admin_api_key;
 pub(crate) mod block_id;

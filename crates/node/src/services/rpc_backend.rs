@@ -134,11 +134,14 @@ impl RpcBackend for NodeRpcBackend {
     fn account_proof(
         &self,
         block: u64,
+        changes: Option<&StateDiff>,
         address: Address,
         slots: &[U256],
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<AccountProof, ProofError> {
-        self.chain.prove_account(block, address, slots, is_cancelled).map_err(into_proof_error)
+        self.chain
+            .prove_account(block, changes, address, slots, is_cancelled)
+            .map_err(into_proof_error)
     }
 
     fn state_root_with_changes(

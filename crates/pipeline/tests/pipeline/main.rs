@@ -152,7 +152,8 @@ fn proof_matches_the_requested_block_while_blocks_are_applied() {
         scope.spawn(move || {
             loop {
                 let head = chain.store.head();
-                let proof = chain.prove_account(head.number, address, &[], &|| false).unwrap();
+                let proof =
+                    chain.prove_account(head.number, None, address, &[], &|| false).unwrap();
                 verify_account_proof(&proof, address, head.state_root);
                 if head.number == last {
                     return;
@@ -195,7 +196,8 @@ fn head_and_historical_proofs_verify_without_modifying_the_trie() {
         let root = world.chain.store.header(number).unwrap().unwrap().state_root;
         for address in [world.keys[0].address(), CREATE2_DEPLOYER, Address::repeat_byte(0x99)] {
             let slots = [U256::from(3)];
-            let proof = world.chain.prove_account(number, address, &slots, &|| false).unwrap();
+            let proof =
+                world.chain.prove_account(number, None, address, &slots, &|| false).unwrap();
             // Built beside the head's trie, as for blocks far behind.
             let historical = world
                 .chain
@@ -273,7 +275,7 @@ fn check_pipelined_blocks(hardforks: &[(&str, u64)], seed: u64) {
                 let head = world.chain.store.head();
                 let address = world.keys[0].address();
                 let proof =
-                    world.chain.prove_account(head.number, address, &[], &|| false).unwrap();
+                    world.chain.prove_account(head.number, None, address, &[], &|| false).unwrap();
                 verify_account_proof(&proof, address, head.state_root);
             }
             2 => {
@@ -327,7 +329,8 @@ fn block_building_runs_concurrently_with_parent_apply_and_proofs() {
             let built = scope.spawn(|| builder.build(&order).unwrap().0);
             let proved = scope.spawn(|| {
                 let head = chain.store.head();
-                let proof = chain.prove_account(head.number, address, &[], &|| false).unwrap();
+                let proof =
+                    chain.prove_account(head.number, None, address, &[], &|| false).unwrap();
                 verify_account_proof(&proof, address, head.state_root);
             });
             chain.apply_log_entry(position, &proposal.encoded_entry).unwrap();

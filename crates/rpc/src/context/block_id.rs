@@ -3,19 +3,19 @@
 //! All methods follow one rule: a committed block is final, so `latest`, `safe` and `finalized` are
 //! the last visible block. The exception is a chain with a consensus client or an upstream, which
 //! sets the safe and finalized blocks. `pending` is the block that would be built next. It is not
-//! stored, so the functions that read only the store resolve it to the head.
+//! stored, so the functions that read only the store refuse it.
 
 use super::RpcApi;
 use crate::{
     context::forked_state_reads::attach_current_trial,
     error::{RpcError, RpcErrorKind, RpcResult},
 };
-use alloy_consensus::{Header, Sealed};
+use alloy_consensus::{Header, Sealable, Sealed};
 use alloy_eips::{BlockId, BlockNumberOrTag};
 use alloy_primitives::B256;
-use blockraft_primitives::{FinalityHashes, SealedBlock, StateReadError};
+use blockraft_primitives::{FinalityHashes, SealedBlock, StateDiff, StateReadError};
 use blockraft_storage::StateView;
-use std::sync::Arc;
+use std::{ops::RangeInclusive, sync::Arc};
 
 /// The maximum gas used by a block that counts as small. Gas bounds the number of transactions, so
 /// such a block is read and encoded in microseconds.
@@ -25,9 +25,39 @@ pub(crate) const SMALL_BLOCK_GAS_MAX: u64 = 256 * 21_000;
 pub(crate) struct StateAtBlock {
     pub(crate) header: Sealed<Header>,
     pub(crate) view: StateView,
+    /// The changes that lead from the head's state to this one, if the block is the pending one.
+    pub(crate) pending_diff: Option<Arc<StateDiff>>,
 }
 
-/// Returns an error if `id` is `pending`. Methods that need a block's state trie call this.
+impl StateAtBlock {
+    /// Returns the number of the newest stored block in this state.
+    pub(crate) fn stored_block_number(&self) -> u64 {
+        self.header.number - u64::from(self.pending_diff.is_some())
+    }
+}
+
+/// An inclusive range of blocks whose tags are resolved against one head. Its ends are not checked.
+pub(crate) struct ResolvedBlockRange {
+    pub(crate) from: u64,
+    pub(crate) to: u64,
+    pub(crate) head: u64,
+    /// The pending block, if the range ends with it.
+    pub(crate) pending: Option<Arc<SealedBlock>>,
+}
+
+impl ResolvedBlockRange {
+    /// Returns the highest number that the range may include.
+    pub(crate) fn newest_number(&self) -> u64 {
+        self.head + u64::from(self.pending.is_some())
+    }
+
+    /// Returns the part of the range up to the head, which may be empty.
+    pub(crate) fn stored_blocks(&self) -> RangeInclusive<u64> {
+        self.from..=self.to.min(self.head)
+    }
+}
+
+/// Returns an error if `id` is `pending`. Methods that need a stored block call this.
 pub(crate) fn refuse_pending_block(id: BlockId) -> RpcResult<()> {
     if id.is_pending() {
         return Err(RpcError::server("the pending block has no state root: use `latest`"));
@@ -43,12 +73,32 @@ impl RpcApi {
             BlockNumberOrTag::Number(number) => number,
             BlockNumberOrTag::Earliest if self.fork_backend().is_some() => 0,
             BlockNumberOrTag::Earliest => self.store.first_available_block().unwrap_or_default(),
-            BlockNumberOrTag::Latest | BlockNumberOrTag::Pending => head,
+            BlockNumberOrTag::Latest => head,
+            BlockNumberOrTag::Pending => head + 1,
             BlockNumberOrTag::Safe => self.resolve_finality_tag(head, 1, |finality| finality.safe),
             BlockNumberOrTag::Finalized => {
                 self.resolve_finality_tag(head, 2, |finality| finality.finalized)
             }
         }
+    }
+
+    /// Resolves the ends of a range. `latest` is the default end, so it does not shorten a range
+    /// that begins at `pending`. Blocking for `pending`.
+    pub(crate) fn resolve_block_range(
+        &self,
+        from: BlockNumberOrTag,
+        to: BlockNumberOrTag,
+    ) -> RpcResult<ResolvedBlockRange> {
+        let to = if from.is_pending() && to.is_latest() { from } else { to };
+        let pending = if to.is_pending() { Some(self.pending_block()?) } else { None };
+        let head = match &pending {
+            Some(block) => block.number() - 1,
+            None => self.store.head_number(),
+        };
+
+        let from = self.resolve_block_tag(from, head);
+        let to = self.resolve_block_tag(to, head);
+        Ok(ResolvedBlockRange { from, to, head, pending })
     }
 
     /// Returns the number of the safe or finalized block, or `u64::MAX` if the consensus client has
@@ -80,8 +130,9 @@ impl RpcApi {
         number == if continues_another_chain { 0 } else { genesis.header.number }
     }
 
-    /// Resolves a block id to a number; `None` if there is no such block.
+    /// Resolves the id of a stored block to its number; `None` if there is no such block.
     pub(crate) fn resolve_block_id(&self, id: BlockId) -> RpcResult<Option<u64>> {
+        refuse_pending_block(id)?;
         match id {
             // All stored blocks are canonical, so `requireCanonical` has no effect.
             BlockId::Hash(hash) => Ok(self.store.block_number_by_hash(&hash.block_hash)?),
@@ -112,7 +163,7 @@ impl RpcApi {
         self.stored_header(id)
     }
 
-    /// Returns a header from the store. Unlike [`Self::header`], it resolves `pending` to the head.
+    /// Returns a header from the store. Unlike [`Self::header`], it refuses `pending`.
     pub(crate) fn stored_header(&self, id: BlockId) -> RpcResult<Option<Sealed<Header>>> {
         match self.resolve_block_id(id)? {
             Some(number) => Ok(self.store.header(number)?),
@@ -125,7 +176,7 @@ impl RpcApi {
     pub(crate) fn is_small_block(&self, id: BlockId) -> bool {
         let gas_used =
             self.stored_header(id).map(|header| header.map_or(0, |header| header.gas_used));
-        id != BlockId::pending() && gas_used.is_ok_and(|gas| gas <= SMALL_BLOCK_GAS_MAX)
+        gas_used.is_ok_and(|gas| gas <= SMALL_BLOCK_GAS_MAX)
     }
 
     /// Fails for a loaded block whose state root does not cover its accounts.
@@ -151,7 +202,31 @@ impl RpcApi {
         }
     }
 
-    /// Returns the state at block `id`, or geth's error if it is unavailable.
+    /// Returns `latest` for `pending` while the pool has nothing to execute, and otherwise `id`.
+    /// Reads of accounts then need no pending block.
+    pub(crate) fn skip_empty_pending_block(&self, id: BlockId) -> BlockId {
+        if id.is_pending() && self.pool.read().executable_and_queued_counts().0 == 0 {
+            return BlockId::latest();
+        }
+        id
+    }
+
+    /// Returns the state at a stored block or at the pending one. Blocking for `pending`.
+    pub(crate) fn stored_or_pending_state_at(&self, id: BlockId) -> RpcResult<StateAtBlock> {
+        if !id.is_pending() {
+            return self.state_at(id);
+        }
+
+        let pending = self.executed_pending_block()?;
+        Ok(StateAtBlock {
+            // A child stores its parent's hash, and zero would be cheaper to store.
+            header: pending.block.header.inner().clone().seal_slow(),
+            view: attach_current_trial(pending.view),
+            pending_diff: Some(pending.diff),
+        })
+    }
+
+    /// Returns the state at the stored block `id`, or geth's error if it is unavailable.
     pub(crate) fn state_at(&self, id: BlockId) -> RpcResult<StateAtBlock> {
         let Some(header) = self.stored_header(id)? else {
             return Err(match id {
@@ -169,6 +244,6 @@ impl RpcApi {
             StateReadError::Pruned { .. } => RpcError::pruned_state(&header.state_root),
             error => error.into(),
         })?;
-        Ok(StateAtBlock { header, view: attach_current_trial(view) })
+        Ok(StateAtBlock { header, view: attach_current_trial(view), pending_diff: None })
     }
 }

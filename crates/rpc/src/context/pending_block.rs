@@ -19,7 +19,7 @@ use blockraft_execution::{
     SystemSlotSkippingReader, build_block_parallel, next_block_header,
 };
 use blockraft_primitives::{
-    PoolAdmissionId, SealedBlock, StateDiffIndex, Transaction,
+    PoolAdmissionId, SealedBlock, StateDiff, StateDiffIndex, Transaction,
     limits::{BLOCK_TX_COUNT_MAX, PENDING_BLOCK_BUILD_MS_MAX},
     without_blob_sidecar,
 };
@@ -32,8 +32,8 @@ use tokio::time::Instant;
 /// The pool's transactions that fit the next block, executed on the head.
 #[derive(Debug)]
 pub(crate) struct PendingBlock {
-    /// The pending block as it was built. Its hash is zero, and its state root is the parent's.
-    block: Arc<SealedBlock>,
+    /// The pending block as it was built.
+    executed: ExecutedPendingBlock,
     /// The applied log index and the pool's next admission id before the block was built.
     block_watermark: LogAndPoolWatermark,
     /// The state after the pending block, and after the transactions that were appended to it
@@ -46,6 +46,16 @@ pub(crate) struct PendingBlock {
     extension: Option<PendingBlockTotals>,
 }
 
+/// The pending block, with the state after exactly its transactions.
+#[derive(Clone, Debug)]
+pub(crate) struct ExecutedPendingBlock {
+    /// The block. Its hash is zero, and its state root is the parent's.
+    pub(crate) block: Arc<SealedBlock>,
+    /// The block's changes to the head's state.
+    pub(crate) diff: Arc<StateDiff>,
+    pub(crate) view: StateView,
+}
+
 /// The version of the chain and the pool: the index of the last applied log entry, and the pool's
 /// next admission id.
 type LogAndPoolWatermark = (u64, PoolAdmissionId);
@@ -54,16 +64,21 @@ impl RpcApi {
     /// Returns the pending block. It includes every transaction that was acknowledged before the
     /// call and fits. Blocking.
     pub fn pending_block(&self) -> RpcResult<Arc<SealedBlock>> {
+        Ok(self.executed_pending_block()?.block)
+    }
+
+    /// Returns the block of [`Self::pending_block`] with its changes and its state. Blocking.
+    pub(crate) fn executed_pending_block(&self) -> RpcResult<ExecutedPendingBlock> {
         Ok(self.get_or_build_pending(|pending, watermark| pending.block_watermark >= watermark)?.1)
     }
 
     /// Returns the state after the pending block, and a header with the block's environment.
     /// Blocking.
     pub(crate) fn pending_state(&self) -> RpcResult<(StateView, Header)> {
-        let (view, block) = self.get_or_build_pending(|pending, watermark| {
+        let (view, executed) = self.get_or_build_pending(|pending, watermark| {
             pending.state_watermark >= watermark || self.extend_pending(pending).is_some()
         })?;
-        Ok((view, block.header.inner().clone()))
+        Ok((view, executed.block.header.inner().clone()))
     }
 
     /// Returns the pending state and header for a call at block `id`. Returns `None` for any other
@@ -86,16 +101,17 @@ impl RpcApi {
     fn get_or_build_pending(
         &self,
         catch_up: impl FnOnce(&mut PendingBlock, LogAndPoolWatermark) -> bool,
-    ) -> RpcResult<(StateView, Arc<SealedBlock>)> {
+    ) -> RpcResult<(StateView, ExecutedPendingBlock)> {
         let watermark = self.applied_watermark();
         let timestamp = self.next_block_attributes(&self.store.head_arc()).timestamp;
         // Held during a build, so that the requests that wait share the next one.
         let mut cached = self.pending_cache.lock();
-        let current = cached.take().filter(|pending| pending.block.header.timestamp >= timestamp);
+        let current =
+            cached.take().filter(|pending| pending.executed.block.header.timestamp >= timestamp);
         let current =
             current.and_then(|mut pending| catch_up(&mut pending, watermark).then_some(pending));
         let pending = cached.insert(current.map_or_else(|| self.build_pending(None), Ok)?);
-        Ok((pending.view.clone(), pending.block.clone()))
+        Ok((pending.view.clone(), pending.executed.clone()))
     }
 
     /// Returns the header of the block after `head`, as far as it is known without its
@@ -161,8 +177,13 @@ impl RpcApi {
             withdrawals: built.withdrawals,
         };
         let view = self.store.state_view_with_edits(parent.number, Some(changes))?;
-        Ok(PendingBlock {
+        let executed = ExecutedPendingBlock {
             block: Arc::new(block),
+            diff: Arc::new(built.diff),
+            view: view.clone(),
+        };
+        Ok(PendingBlock {
+            executed,
             block_watermark: watermark,
             view,
             state_watermark: watermark,

@@ -35,6 +35,9 @@ pub struct RpcRules {
     pub(crate) refuses_known_transactions: bool,
     /// `eth_getAccount` returns an empty account instead of `null`.
     pub(crate) absent_account_is_empty: bool,
+    /// `eth_getProof` proves the state with the edits of test methods and with the pending block,
+    /// whose root no header has.
+    pub(crate) proves_unsealed_state: bool,
     /// The error for a state read at a future block includes the head's number.
     pub(crate) reports_head_in_block_error: bool,
     /// `eth_estimateGas` without a block runs on the pending state.
@@ -43,8 +46,7 @@ pub struct RpcRules {
     pub(crate) seals_pending_block: bool,
     /// `newHeads` sends the block with its transaction hashes instead of the header.
     pub(crate) new_heads_are_blocks: bool,
-    /// The block range of a log query may have any length, and is clamped to the head. `pending`
-    /// resolves to the head.
+    /// The block range of a log query may have any length, and is clamped to the head.
     pub(crate) clamps_log_ranges: bool,
     /// `trace_filter` without `fromBlock` begins at the first block instead of the head.
     pub(crate) traces_from_first_block: bool,
@@ -103,6 +105,7 @@ impl RpcRules {
         fill_transaction: None,
         refuses_known_transactions: false,
         absent_account_is_empty: false,
+        proves_unsealed_state: false,
         reports_head_in_block_error: false,
         estimates_on_pending_state: false,
         seals_pending_block: false,

@@ -1,11 +1,10 @@
 //! The `ots_…` methods of the Otterscan explorer (API level 8), and the one `erigon_` method that
 //! it needs.
 
+mod account_search;
+
 use crate::{
-    context::{
-        RpcApi, json_conversion,
-        workers::{CancelToken, evm_timeout_error},
-    },
+    context::{RpcApi, json_conversion, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         eth::reexecution::reexecute_transaction,
@@ -22,6 +21,7 @@ use crate::{
         },
     },
 };
+use account_search::{search_after, search_before};
 use alloy_consensus::Transaction as _;
 use alloy_eips::{BlockId, BlockNumberOrTag};
 use alloy_primitives::{Address, B256, Bytes, U256};
@@ -36,22 +36,14 @@ use alloy_rpc_types_trace::{
     },
 };
 use blockraft_api::Quantity;
-use blockraft_primitives::{
-    Receipt, SealedBlock, StateReader, Transaction,
-    limits::{RPC_EVM_TIMEOUT_MS, RPC_TRACE_FILTER_COUNT_MAX},
-};
+use blockraft_primitives::{SealedBlock, StateReader, Transaction};
 use blockraft_storage::{BlockSearchOrder, StateView};
 use revm::context::result::ExecutionResult;
 use serde::Serialize;
 use serde_json::{Value, json};
-use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
-use tokio::time::Instant;
 
 /// The version of the Otterscan API, which the explorer requests first.
 const OTTERSCAN_API_LEVEL: u64 = 8;
-/// The time after which an Otterscan transaction search returns a short page; the rest of a call's
-/// time is for the block that is running.
-const SEARCH_TIME_BUDGET: Duration = Duration::from_millis(RPC_EVM_TIMEOUT_MS / 2);
 /// The maximum number of blocks that are searched for a contract's creation. Its address may have
 /// received ether in earlier ones.
 const CREATION_BLOCK_COUNT_MAX: usize = 64;
@@ -388,151 +380,6 @@ fn receipt_with_timestamp(
     Ok(value)
 }
 
-/// A page of the transactions that involve an account, newest first.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct TransactionSearchPage {
-    txs: Vec<alloy_rpc_types_eth::Transaction>,
-    receipts: Vec<Value>,
-    /// Whether this page includes the newest results.
-    first_page: bool,
-    /// Whether this page includes the oldest results.
-    last_page: bool,
-}
-
-/// Returns a page of an account's transactions before a block; 0 starts at the head.
-fn search_before(
-    api: &RpcApi,
-    (address, Quantity(below), size): (Address, Quantity, Quantity),
-    cancel: &CancelToken,
-) -> RpcResult<TransactionSearchPage> {
-    let size = page_size(size);
-    let next = api.store.head_number() + 1;
-    let first_page = below == 0 || below >= next;
-    let end = if first_page { next } else { below };
-    let (found, is_exhausted) = search_account_transactions(
-        api,
-        address,
-        1..end,
-        BlockSearchOrder::Descending,
-        size,
-        cancel,
-    )?;
-    build_search_page(api, found, first_page, is_exhausted)
-}
-
-/// Returns a page of an account's transactions after a block; 0 starts at the genesis.
-fn search_after(
-    api: &RpcApi,
-    (address, Quantity(above), size): (Address, Quantity, Quantity),
-    cancel: &CancelToken,
-) -> RpcResult<TransactionSearchPage> {
-    let size = page_size(size);
-    let (mut found, is_exhausted) = search_account_transactions(
-        api,
-        address,
-        above.saturating_add(1)..u64::MAX,
-        BlockSearchOrder::Ascending,
-        size,
-        cancel,
-    )?;
-    found.reverse();
-    build_search_page(api, found, is_exhausted, above == 0)
-}
-
-fn page_size(Quantity(size): Quantity) -> usize {
-    usize::try_from(size).unwrap_or(usize::MAX).min(RPC_TRACE_FILTER_COUNT_MAX)
-}
-
-type BlockWithMatchingTxs = (Arc<SealedBlock>, BTreeSet<usize>);
-
-/// Searches the blocks that the address index lists for an account until the page is complete.
-/// Blocks are not split, so the page may have a few more transactions. Also returns whether all
-/// blocks were searched.
-fn search_account_transactions(
-    api: &RpcApi,
-    address: Address,
-    blocks: Range<u64>,
-    order: BlockSearchOrder,
-    wanted_count: usize,
-    cancel: &CancelToken,
-) -> RpcResult<(Vec<BlockWithMatchingTxs>, bool)> {
-    let mut found = Vec::new();
-    let mut count = 0;
-    let started_at = Instant::now();
-    for number in api.store.blocks_with_account(address, blocks, order)? {
-        if is_page_complete(count, wanted_count, started_at.elapsed()) {
-            return Ok((found, false));
-        }
-        if cancel.should_stop() {
-            return Err(evm_timeout_error());
-        }
-        let Some(block) = api.store.block(number?)? else { continue };
-        let indices = tx_indices_involving(api, &block, address, cancel)?;
-        count += indices.len();
-        if !indices.is_empty() {
-            found.push((block, indices));
-        }
-    }
-    Ok((found, true))
-}
-
-/// Returns the indices of a block's transactions that involve an account. The block is re-executed
-/// only if code may have reached the account, and only while its state is retained.
-fn tx_indices_involving(
-    api: &RpcApi,
-    block: &SealedBlock,
-    address: Address,
-    cancel: &CancelToken,
-) -> RpcResult<BTreeSet<usize>> {
-    let mut all_indices = 0..block.transactions.len();
-    let is_named = |index: &usize| {
-        let tx = &block.transactions[*index];
-        tx.signer() == address
-            || tx.to() == Some(address)
-            || creates_contract_at(tx, address)
-            || block.receipts[*index].logs.iter().any(|log| log.address == address)
-    };
-    let mut indices: BTreeSet<usize> = all_indices.clone().filter(is_named).collect();
-    let needs_calls = block.number() > api.store.oldest_state_block()
-        && api.ensure_block_has_changes(block.number()).is_ok()
-        && all_indices
-            .any(|index| !block.is_plain_value_transfer(index) && !indices.contains(&index))
-        && !is_balance_change_explained_by(api, block, address, &indices)?;
-    if needs_calls {
-        let calls = block_call_traces(api, block, cancel)?.into_iter();
-        let involved = calls.filter(|call| call.contains_address(address));
-        indices.extend(involved.filter_map(|call| call.transaction_position).map(|i| i as usize));
-    }
-    Ok(indices)
-}
-
-/// Returns whether the account has no code, and the transactions at `indices` explain the change of
-/// its balance in the block.
-fn is_balance_change_explained_by(
-    api: &RpcApi,
-    block: &SealedBlock,
-    address: Address,
-    indices: &BTreeSet<usize>,
-) -> RpcResult<bool> {
-    let before = api.store.state_view(block.number() - 1)?.account(address)?;
-    let after = api.store.state_view_with_edits(block.number(), None)?.account(address)?;
-    let mut balance = before.map_or(U256::ZERO, |account| account.balance);
-    for &index in indices {
-        let tx = &block.transactions[index];
-        let has_moved = block.receipts[index].status.coerce_status();
-        let value = if has_moved { tx.value() } else { U256::ZERO };
-        if tx.signer() == address {
-            balance = balance.wrapping_sub(value).wrapping_sub(gas_fee_paid(block, index));
-        }
-        if tx.to() == Some(address) {
-            balance = balance.wrapping_add(value);
-        }
-    }
-    Ok(!indices.is_empty()
-        && after.is_some_and(|account| !account.has_code() && account.balance == balance))
-}
-
 fn creates_contract_at(tx: &Transaction, address: Address) -> bool {
     tx.is_create() && tx.signer().create(tx.nonce()) == address
 }
@@ -540,35 +387,6 @@ fn creates_contract_at(tx: &Transaction, address: Address) -> bool {
 /// Returns the gas fee that a transaction paid, in wei.
 fn gas_fee_paid(block: &SealedBlock, index: usize) -> U256 {
     U256::from(block.transaction_gas_used(index)) * U256::from(block.effective_gas_price(index))
-}
-
-/// Returns whether an Otterscan search may stop with `count` transactions. The explorer continues
-/// from the last transaction of a page, so it accepts a short page but not an empty one.
-fn is_page_complete(count: usize, wanted_count: usize, elapsed: Duration) -> bool {
-    count >= wanted_count || (count > 0 && elapsed >= SEARCH_TIME_BUDGET)
-}
-
-fn build_search_page(
-    api: &RpcApi,
-    found: Vec<BlockWithMatchingTxs>,
-    first_page: bool,
-    last_page: bool,
-) -> RpcResult<TransactionSearchPage> {
-    let mut txs = Vec::new();
-    let mut receipts = Vec::new();
-    for (block, indices) in &found {
-        let mut log_count = 0;
-        let mut count_logs = |receipt: &Receipt| {
-            log_count += receipt.logs.len();
-            log_count - receipt.logs.len()
-        };
-        let first_logs: Vec<usize> = block.receipts.iter().map(&mut count_logs).collect();
-        for index in indices.iter().rev() {
-            txs.push(json_conversion::to_rpc_transaction(block, *index));
-            receipts.push(receipt_with_timestamp(api, block, *index, first_logs[*index])?);
-        }
-    }
-    Ok(TransactionSearchPage { txs, receipts, first_page, last_page })
 }
 
 /// Returns the transaction that gave an account its code; `None` for an account without code, and
@@ -612,20 +430,4 @@ fn find_direct_creation(api: &RpcApi, address: Address) -> RpcResult<Option<Cont
         }
     }
     Ok(None)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn slow_otterscan_search_returns_a_partial_but_nonempty_page() {
-        let early = Duration::ZERO;
-        let late = SEARCH_TIME_BUDGET;
-        for (count, elapsed, expected) in
-            [(25, early, true), (1, early, false), (1, late, true), (0, late, false)]
-        {
-            assert_eq!(is_page_complete(count, 25, elapsed), expected, "{count} {elapsed:?}");
-        }
-    }
 }

@@ -1,7 +1,10 @@
 //! The transaction request of calls and of methods that sign. Each field that geth defines is
 //! obeyed or refused, and other keys are ignored.
 
-use crate::error::{RpcError, RpcResult};
+use crate::{
+    context::workers::CancelToken,
+    error::{RpcError, RpcResult},
+};
 use alloy_eips::{
     eip4844::{Blob, BlobTransactionSidecar, Bytes48, deserialize_blobs},
     eip7594::{BlobTransactionSidecarEip7594, BlobTransactionSidecarVariant, CELLS_PER_EXT_BLOB},
@@ -42,8 +45,8 @@ impl TransactionArgs {
     /// Returns the request of a call, with the hashes of its blobs. Blocking.
     ///
     /// A call reads only the hashes. If the request has one for each blob, as viem's estimates do,
-    /// no commitment is computed: the first one takes seconds, which count against the call.
-    pub fn into_call_request(mut self) -> RpcResult<TransactionRequest> {
+    /// no commitment is computed: the first one takes seconds.
+    pub fn into_call_request(mut self, cancel: &CancelToken) -> RpcResult<TransactionRequest> {
         let hash_count = self.0.blob_versioned_hashes.as_ref().map(Vec::len);
         if let Some(BlobTransactionSidecarVariant::Eip4844(bare)) = &self.0.sidecar
             && bare.commitments.is_empty()
@@ -51,11 +54,14 @@ impl TransactionArgs {
         {
             self.0.sidecar = None;
         }
-        self.into_request_with_sidecar()
+        self.into_request_with_sidecar(cancel)
     }
 
     /// Returns the request with the commitments, proofs and hashes of its blobs. Blocking.
-    pub(crate) fn into_request_with_sidecar(self) -> RpcResult<TransactionRequest> {
+    pub(crate) fn into_request_with_sidecar(
+        self,
+        cancel: &CancelToken,
+    ) -> RpcResult<TransactionRequest> {
         let mut request = self.0;
         if request.authorization_list.is_some() && request.has_eip4844_blob_data() {
             return Err(RpcError::server("both authorizationList and blobs specified"));
@@ -63,7 +69,7 @@ impl TransactionArgs {
         let sidecar = match request.sidecar.take() {
             None => return Ok(request),
             Some(BlobTransactionSidecarVariant::Eip4844(bare)) if bare.commitments.is_empty() => {
-                compute_blob_sidecar(bare.blobs)?.into()
+                compute_blob_sidecar(bare.blobs, cancel)?.into()
             }
             Some(sidecar) => sidecar,
         };
@@ -78,14 +84,20 @@ impl TransactionArgs {
     }
 }
 
-fn compute_blob_sidecar(blobs: Vec<Blob>) -> RpcResult<BlobTransactionSidecar> {
+fn compute_blob_sidecar(
+    blobs: Vec<Blob>,
+    cancel: &CancelToken,
+) -> RpcResult<BlobTransactionSidecar> {
     if blobs.len() > BLOBS_PER_TX_MAX {
         return Err(RpcError::server(format!(
             "too many blobs in transaction (have={}, max={BLOBS_PER_TX_MAX})",
             blobs.len()
         )));
     }
-    BlobTransactionSidecar::try_from_blobs_with_settings(blobs, load_kzg_trusted_setup())
+
+    // The first load takes seconds, which must not count against the call's time limit.
+    let setup = cancel.yield_during(load_kzg_trusted_setup);
+    BlobTransactionSidecar::try_from_blobs_with_settings(blobs, setup)
         .map_err(|error| RpcError::server(format!("blobs: error computing commitment: {error}")))
 }
 

@@ -67,7 +67,7 @@ fn fill_transaction(
     if api.finality().is_some() {
         cancel.ensure_on_worker()?;
     }
-    let request = fill_geth_defaults(api, request.into_request_with_sidecar()?, cancel)?;
+    let request = fill_geth_defaults(api, request.into_request_with_sidecar(cancel)?, cancel)?;
     let tx = request.build_consensus_tx().map_err(|error| RpcError::server(error.error))?;
     let tx = TxEnvelope::new_unhashed(tx, Signature::new(U256::ZERO, U256::ZERO, false));
     Ok(json!({ "raw": Bytes::from(tx.encoded_2718()), "tx": tx }))
@@ -274,7 +274,7 @@ pub(super) async fn sign_transaction(
     let worker_api = api.clone();
     api.workers
         .run_call(move |cancel| {
-            let mut request = request.into_request_with_sidecar()?;
+            let mut request = request.into_request_with_sidecar(cancel)?;
             if worker_api.has_test_methods() {
                 request.from =
                     request.from.or_else(|| worker_api.wallet.addresses().first().copied());

@@ -208,6 +208,7 @@ impl RpcBackend for StubBackend {
     fn account_proof(
         &self,
         block: u64,
+        _: Option<&StateDiff>,
         address: Address,
         slots: &[U256],
         _: &dyn Fn() -> bool,

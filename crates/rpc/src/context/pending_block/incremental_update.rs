@@ -151,7 +151,7 @@ impl RpcApi {
         let mut extension = pending.extension.take()?;
         let spec = self.chain_spec();
         let watermark = self.applied_watermark();
-        let header = &pending.block.header;
+        let header = &pending.executed.block.header;
         let pool = self.pool.read();
         let parent =
             Some(self.store.head_arc()).filter(|head| head.hash() == header.parent_hash)?;

@@ -166,6 +166,33 @@ async fn slow_read_times_out_and_is_cancelled() {
 }
 
 #[tokio::test]
+async fn wait_of_a_yielded_call_does_not_count_against_its_time_limit() {
+    let workers = RpcWorkers::new(Handle::current(), 1, 1, 1);
+    let (started_sender, started_receiver) = oneshot::channel();
+    let (loaded_sender, loaded_receiver) = oneshot::channel::<()>();
+    let load = move || {
+        started_sender.send(()).expect("the test waits");
+        loaded_receiver.blocking_recv().expect_err("the sender is dropped");
+    };
+    let work = move |cancel: &CancelToken| {
+        Ok(cancel.yield_during(|| {
+            let yielded_at = cancel.running_time();
+            load();
+            cancel.running_time() - yielded_at
+        }))
+    };
+    let other_call = async {
+        started_receiver.await.expect("the load starts");
+        let spin = Box::new(spin_until_cancelled);
+        workers.call_pool.run(100, spin, evm_timeout_error).await.expect_err("it times out");
+        drop(loaded_sender);
+    };
+    let (counted, ()) = tokio::join!(workers.run_call(work), other_call);
+    // A time slice may have been counted while the call yielded.
+    assert!(counted.expect("the call succeeds") <= TIME_SLICE);
+}
+
+#[tokio::test]
 async fn long_calls_yield_to_short_calls_without_losing_their_time_budget() {
     let workers = RpcWorkers::new(Handle::current(), 1, 1, 1);
     let long = || workers.call_pool.run(400, Box::new(spin_until_cancelled), evm_timeout_error);

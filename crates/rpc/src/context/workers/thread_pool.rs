@@ -172,8 +172,9 @@ impl CancelToken {
         self.yield_during(wait).ok_or_else(read_timeout_error)
     }
 
-    /// Runs a blocking wait, during which other jobs may use this job's thread permit.
-    fn yield_during<T>(&self, wait: impl FnOnce() -> T) -> T {
+    /// Runs a blocking wait, during which other jobs may use this job's thread permit. The wait
+    /// does not count as the job's running time.
+    pub(crate) fn yield_during<T>(&self, wait: impl FnOnce() -> T) -> T {
         match &self.0 {
             Some(job) => job.yield_during(wait),
             None => wait(),

@@ -10,6 +10,7 @@ use crate::{
 use alloy_eips::{BlockId, BlockNumberOrTag};
 use alloy_primitives::{B256, U64, U128};
 use blockraft_primitives::limits::FORK_FILTER_COUNT_MAX;
+use blockraft_rpc_transport::idempotent_requests::is_pending_tag;
 use blockraft_upstream::{ForkBackend, UpstreamCall, UpstreamRetryPolicy};
 use jsonrpsee::types::{Id, Request, Response, ResponsePayload};
 use parking_lot::Mutex;
@@ -33,8 +34,6 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
             BlockRangeQuery::NewFilter => self.route_new_filter(base, first_param).await,
             BlockRangeQuery::FilterLogs => self.route_filter_logs(base, call).await,
             BlockRangeQuery::FilterChanges => self.route_first_poll(base, call).await,
-            // Only for logs may `pending` name the head.
-            BlockRangeQuery::Traces if first_param["fromBlock"] == "pending" => Ok(None),
             BlockRangeQuery::Traces
                 if self.api.rules.traces_from_first_block
                     && first_param.is_object()
@@ -115,7 +114,11 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
             return Ok(Some(upstream_part));
         }
         let mut items: Vec<Box<RawValue>> = decode_partial_response(upstream_part.get())?;
-        if to.min(self.api.store.head_number()) > fork_block {
+        // Unless it is clamped, a range that ends beyond the head must fail in its local part.
+        let is_clamped = self.api.rules.clamps_log_ranges
+            && self.api.store.head_number() == fork_block
+            && !filter["toBlock"].as_str().is_some_and(is_pending_tag);
+        if to > fork_block && !is_clamped {
             items.extend(
                 self.call_local::<Vec<_>>(part(fork_block + 1, filter["toBlock"].clone())).await?,
             );
@@ -130,9 +133,6 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
                 self.resolve_block_tag(Option::deserialize(&filter[key]).ok()?.unwrap_or_default()),
             )
         };
-        if filter["fromBlock"] == "pending" && !self.api.rules.clamps_log_ranges {
-            return None;
-        }
         let from = bound("fromBlock")?;
         let to = bound("toBlock")?;
         (filter.is_object() && from <= to.min(base.origin().number)).then_some((from, to))
@@ -161,22 +161,23 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
     async fn route_fee_history(&self, base: &ForkBackend, call: UpstreamCall) -> ForkRoutingResult {
         let params = call.decode_params();
         let parsed = (U64::deserialize(&params[0]), BlockNumberOrTag::deserialize(&params[1]));
-        let (Ok(count), Ok(newest)) = parsed else { return Ok(None) };
+        let (Ok(count), Ok(tag)) = parsed else { return Ok(None) };
         let count = count.to::<u64>();
-        let newest = self.resolve_block_tag(newest);
+        let newest = self.resolve_block_tag(tag);
+        let local_newest = if tag.is_pending() { tag } else { newest.into() };
         let fork_block = base.origin().number;
         let local_count = newest.saturating_sub(fork_block);
-        if count <= local_count || newest > self.api.store.head_number() {
+        if count <= local_count || (newest > self.api.store.head_number() && !tag.is_pending()) {
             return Ok(None);
         }
-        let part = |count: u64, newest: u64| {
+        let part = |count: u64, newest: BlockNumberOrTag| {
             let percentiles = Some(&params[2]).filter(|list| !list.is_null());
             UpstreamCall::new(
                 &call.method,
-                json!([U64::from(count), U64::from(newest), percentiles.unwrap_or(&json!([]))]),
+                json!([U64::from(count), newest, percentiles.unwrap_or(&json!([]))]),
             )
         };
-        let upstream_part = part(count - local_count, newest.min(fork_block));
+        let upstream_part = part(count - local_count, newest.min(fork_block).into());
         if newest < fork_block {
             return Ok(Some(base.call_cached(upstream_part, |_| true).await?));
         }
@@ -185,11 +186,11 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
         else {
             // Clients estimate fees from this, so it must work without the upstream. The forked
             // block's header is local.
-            return self.call_local(part(local_count + 1, newest)).await.map(Some);
+            return self.call_local(part(local_count + 1, local_newest)).await.map(Some);
         };
         // The local part is requested even without a block, since the fee after the forked block is
         // this chain's.
-        let local_part: Value = self.call_local(part(local_count.max(1), newest)).await?;
+        let local_part: Value = self.call_local(part(local_count.max(1), local_newest)).await?;
         let mut history: Value = decode_partial_response(upstream_part.get())?;
         let repeated = usize::from(local_count == 0);
         for (key, list) in history.as_object_mut().into_iter().flatten() {

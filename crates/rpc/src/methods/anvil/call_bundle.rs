@@ -77,7 +77,7 @@ fn call_bundle(api: &RpcApi, (bundle,): (Bundle,), cancel: &CancelToken) -> RpcR
     if bundle.txs.is_empty() {
         return Err(RpcError::invalid_params("bundle missing txs"));
     }
-    let base = api.state_at(bundle.state_block_number.unwrap_or_default())?;
+    let base = api.stored_or_pending_state_at(bundle.state_block_number.unwrap_or_default())?;
     let header = bundle.header(&base.header)?;
     let mut simulation = CallSimulation::new(api, base.view, &header, cancel);
     let mut hash = Keccak256::new();

@@ -87,12 +87,7 @@ fn db_get(api: &RpcApi, (key,): (Bytes,)) -> RpcResult<Option<Bytes>> {
             "unsupported database key: expected the prefix 0x63 followed by a code hash",
         )
     })?;
-    let edits =
-        api.store.development_state().account_edits_at_block(api.store.head_number()).cloned();
-    match edits.and_then(|edits| edits.diff_index.code(&hash).cloned()) {
-        Some(code) => Ok(Some(code)),
-        None => Ok(api.store.code_by_hash(&hash)?),
-    }
+    api.code_by_hash(&hash)
 }
 
 /// Returns an account as it is after the transaction at an index of a block.

@@ -28,6 +28,7 @@ const ANVIL_RPC_RULES: RpcRules = RpcRules {
     fill_transaction: Some(wallet::fill_anvil_defaults),
     refuses_known_transactions: true,
     absent_account_is_empty: true,
+    proves_unsealed_state: true,
     reports_head_in_block_error: true,
     estimates_on_pending_state: true,
     seals_pending_block: true,

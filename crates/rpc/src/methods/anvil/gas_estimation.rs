@@ -7,7 +7,7 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::eth::{
         self,
-        call_simulation::{CallFailure, CallSimulation, EthCallParams, request_fee_cap},
+        call_simulation::{CallFailure, CallSimulation, EthCallParams},
     },
 };
 use alloy_eips::BlockId;
@@ -38,7 +38,7 @@ pub(super) fn estimate_gas(
     cancel: &CancelToken,
 ) -> RpcResult<U64> {
     let (request, block, state, block_overrides) = params;
-    let request = request.into_call_request()?;
+    let request = request.into_call_request(cancel)?;
     let block = block.unwrap_or(BlockId::pending());
     let overrides = (state.clone(), block_overrides.clone());
     let mut simulation = CallSimulation::for_transaction(api, block, &request, overrides, cancel)?;
@@ -113,7 +113,7 @@ fn affordable_gas(
     simulation: &mut CallSimulation<'_>,
     request: &TransactionRequest,
 ) -> RpcResult<u64> {
-    let price = request_fee_cap(request);
+    let price = simulation.required_fee_cap(request);
     let Some(sender) = request.from.filter(|_| !price.is_zero()) else { return Ok(u64::MAX) };
     let remaining_balance =
         simulation.account(sender)?.balance.checked_sub(request.value.unwrap_or_default());

@@ -139,7 +139,7 @@ fn fill_transaction(
     (request,): (TransactionArgs,),
     cancel: &CancelToken,
 ) -> RpcResult<Value> {
-    let mut request = request.into_request_with_sidecar()?;
+    let mut request = request.into_request_with_sidecar(cancel)?;
     if request.gas.is_none() {
         request.gas =
             Some(estimate_gas(api, (request.clone().into(), None, None, None), cancel)?.to());

@@ -39,7 +39,7 @@ fn create_access_list(
     cancel: &CancelToken,
 ) -> RpcResult<AccessListResult> {
     let overrides = (state_overrides, block_overrides);
-    let request = request.into_call_request()?;
+    let request = request.into_call_request(cancel)?;
     let block = block.unwrap_or_default();
     let mut simulation = CallSimulation::for_transaction(api, block, &request, overrides, cancel)?;
     let mut tx = simulation.build_tx_env(request.clone())?;

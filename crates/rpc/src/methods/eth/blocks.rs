@@ -80,7 +80,7 @@ fn is_short_or_cached_block_read(api: &RpcApi, params: &Params<'_>) -> bool {
     params::parse_strict(params).is_ok_and(|(id, full): (BlockId, Option<bool>)| {
         let is_head = || {
             let header = api.stored_header(id).ok().flatten();
-            !id.is_pending() && header.is_some_and(|it| it.number == api.store.head_number())
+            header.is_some_and(|it| it.number == api.store.head_number())
         };
         (full != Some(true) && is_head()) || api.is_small_block(id)
     })

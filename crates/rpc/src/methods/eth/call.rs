@@ -55,7 +55,7 @@ fn eth_call(
     let overrides = (state_overrides, block_overrides);
     let mut simulation =
         CallSimulation::at_block(api, block.unwrap_or_default(), overrides, cancel)?;
-    let tx = simulation.build_tx_env(request.into_call_request()?)?;
+    let tx = simulation.build_tx_env(request.into_call_request(cancel)?)?;
     let mut inspectors = (ConsoleLogInspector::default(), simulation.cancel_inspector());
     let outcome = if api.activity_sender.is_some() {
         // An inspector is slow, so a call gets one only if it uses `console.log`.

@@ -120,7 +120,8 @@ impl<'a> CallBundleRunner<'a> {
                 // Restore the environment, because a call without a gas price sets the base fee to
                 // zero.
                 simulation.env = env.clone();
-                let tx = simulation.build_tx_env(request.into_call_request()?)?;
+                let request = request.into_call_request(simulation.cancel)?;
+                let tx = simulation.build_tx_env(request)?;
                 run(&mut simulation, tx)
             };
             results.push(transactions.into_iter().map(&mut run_one).collect::<RpcResult<_>>()?);

@@ -26,7 +26,7 @@ use alloy_evm::{
 use alloy_primitives::{Address, Bytes, TxKind, U256, map::AddressSet};
 use alloy_rpc_types_eth::{BlockOverrides, TransactionRequest, state::StateOverride};
 use blockraft_execution::{CallEvm, DatabaseError, evm_env};
-use blockraft_primitives::ChainSpec;
+use blockraft_primitives::{ChainSpec, VALUE_TRANSFER_GAS};
 use blockraft_storage::StateView;
 use revm::{
     Database, DatabaseCommit, Inspector,
@@ -78,7 +78,7 @@ pub struct CallSimulation<'a> {
     /// hardfork.
     unknown_opcode: Option<u8>,
     call_rules: EthCallRules,
-    cancel: &'a CancelToken,
+    pub(super) cancel: &'a CancelToken,
 }
 
 impl fmt::Debug for CallSimulation<'_> {
@@ -273,22 +273,51 @@ impl<'a> CallSimulation<'a> {
         if self.cancel.should_stop() { Err(evm_timeout_error()) } else { Ok(()) }
     }
 
-    /// Converts a request to an EVM transaction. As in geth, the gas limit defaults to the cap, and
-    /// a request without a gas price pays nothing and sees a base fee of zero. The same holds for
-    /// blobs. In a forecast, a request sees the block's fees unless it names a price of zero.
-    pub fn build_tx_env(&mut self, request: TransactionRequest) -> RpcResult<TxEnv> {
-        let is_tip_above = |cap| request.max_priority_fee_per_gas > Some(cap);
-        if self.call_rules.charges_fee_cap && request.max_fee_per_gas.is_some_and(is_tip_above) {
-            let text = "Invalid input: `max_priority_fee_per_gas` greater than `max_fee_per_gas`";
-            return Err(RpcError::invalid_params(text));
+    /// Returns the price per gas that a request's sender must be able to pay, or zero if it names
+    /// none. A tip without a fee cap is paid on top of the base fee.
+    pub(crate) fn required_fee_cap(&self, request: &TransactionRequest) -> U256 {
+        match lone_tip(request) {
+            Some(tip @ 1..) => U256::from(tip) + U256::from(self.env.block_env.basefee),
+            Some(0) | None => request_fee_cap(request),
         }
+    }
+
+    /// Returns the gas limit of a request that names none.
+    fn default_gas(&mut self, request: &TransactionRequest) -> RpcResult<u64> {
         let default = if self.call_rules.defaults_to_block_gas {
             self.env.block_env.gas_limit
         } else {
             self.default_gas_max()
         };
-        let gas = request.gas.unwrap_or(default).min(self.call_gas_cap());
-        let mut request = TransactionRequest { gas: Some(gas), ..request };
+        if lone_tip(request).is_none_or(|tip| tip == 0) {
+            return Ok(default);
+        }
+
+        // The node chooses both price and gas here, so the sender must be able to afford them.
+        let balance = self.account(request.from.unwrap_or_default())?.balance;
+        let available = balance.saturating_sub(request.value.unwrap_or_default());
+        let affordable: u64 = (available / self.required_fee_cap(request)).saturating_to();
+        Ok(default.min(affordable.max(VALUE_TRANSFER_GAS)))
+    }
+
+    /// Converts a request to an EVM transaction. As in geth, the gas limit defaults to the cap, and
+    /// a request without a gas price pays nothing and sees a base fee of zero. The same holds for
+    /// blobs. In a forecast, a request sees the block's fees unless it names a price of zero.
+    pub fn build_tx_env(&mut self, mut request: TransactionRequest) -> RpcResult<TxEnv> {
+        if lone_tip(&request) == Some(0) {
+            // This names no price, but the conversion would charge the base fee.
+            request.max_priority_fee_per_gas = None;
+        }
+        let is_tip_above = |cap| request.max_priority_fee_per_gas > Some(cap);
+        if self.call_rules.charges_fee_cap && request.max_fee_per_gas.is_some_and(is_tip_above) {
+            let text = "Invalid input: `max_priority_fee_per_gas` greater than `max_fee_per_gas`";
+            return Err(RpcError::invalid_params(text));
+        }
+        let gas = match request.gas {
+            Some(gas) => gas,
+            None => self.default_gas(&request)?,
+        };
+        request.gas = Some(gas.min(self.call_gas_cap()));
         if self.call_rules.charges_fee_cap && request.max_fee_per_gas.is_some() {
             // The conversion refuses a request with both prices.
             request.gas_price = None;
@@ -679,8 +708,13 @@ pub fn halt_reason_text(reason: &HaltReason) -> String {
     .to_owned()
 }
 
-/// Returns the price per gas that the sender must be able to pay, or zero if the request names
-/// none.
-pub(crate) fn request_fee_cap(request: &TransactionRequest) -> U256 {
+/// Returns the tip of a request that names neither a fee cap nor a gas price.
+fn lone_tip(request: &TransactionRequest) -> Option<u128> {
+    let names_price = request.max_fee_per_gas.or(request.gas_price).is_some();
+    request.max_priority_fee_per_gas.filter(|_| !names_price)
+}
+
+/// Returns a request's fee cap or gas price, or zero if it names neither.
+fn request_fee_cap(request: &TransactionRequest) -> U256 {
     U256::from(request.max_fee_per_gas.or(request.gas_price).unwrap_or(0))
 }

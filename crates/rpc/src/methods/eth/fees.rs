@@ -191,6 +191,9 @@ fn effective_tip_at(block: &SealedBlock, index: usize) -> Option<u128> {
 fn is_short_fee_history(api: &RpcApi, params: &Params<'_>) -> bool {
     let parsed: RpcResult<FeeHistoryParams> = params::parse_strict(params);
     let Ok((Quantity(count), newest, percentiles)) = parsed else { return true };
+    if newest.is_pending() {
+        return false;
+    }
     let newest = api.resolve_block_tag(newest, api.store.head_number());
     let has_tips = |number| {
         let header = api.store.header(number).ok().flatten();
@@ -211,10 +214,10 @@ fn fee_history(
     if block_count == 0 {
         return Ok(FeeHistory::default());
     }
-    let head = api.store.head_number();
-    let newest = api.resolve_block_tag(newest, head);
-    if newest > head {
-        let text = format!("request beyond head block: requested {newest}, head {head}");
+    let range = api.resolve_block_range(newest, newest)?;
+    let newest = range.to;
+    if newest > range.newest_number() {
+        let text = format!("request beyond head block: requested {newest}, head {}", range.head);
         return Err(RpcError::server(text));
     }
     let count = block_count.min(RPC_FEE_HISTORY_BLOCK_COUNT_MAX).min(newest + 1);
@@ -226,7 +229,11 @@ fn fee_history(
         if cancel.should_stop() {
             return Err(read_timeout_error());
         }
-        let header = api.store.header(number)?.ok_or_else(RpcError::header_not_found)?;
+        let pending = range.pending.as_deref().filter(|_| number == newest);
+        let header = match pending {
+            Some(block) => block.header.clone(),
+            None => api.store.header(number)?.ok_or_else(RpcError::header_not_found)?,
+        };
         history.base_fee_per_gas.push(header.base_fee_per_gas.unwrap_or(0).into());
         history.gas_used_ratio.push(gas_usage_ratio(header.gas_used, header.gas_limit));
         let params = api.chain_spec().blob_params(header.timestamp);
@@ -237,12 +244,19 @@ fn fee_history(
             .blob_gas_used_ratio
             .push(gas_usage_ratio(header.blob_gas_used.unwrap_or(0), blob_gas_max));
         if !percentiles.is_empty() {
-            rewards.push(tips_at_percentiles(api, &header, &percentiles)?);
+            rewards.push(match pending {
+                Some(block) => tips_at_percentiles(&sorted_block_tips(block), &percentiles),
+                None => stored_block_rewards(api, &header, &percentiles)?,
+            });
         }
         if number == newest {
-            let (base_fee, blob_fee) = base_fees_after(api, &header)?;
-            history.base_fee_per_gas.push(base_fee);
-            history.base_fee_per_blob_gas.push(blob_fee);
+            let base_fee = match pending {
+                Some(_) => api.chain_spec().next_base_fee(&header).filter(|_| !api.is_gasless()),
+                None => base_fee_after(api, &header)?,
+            };
+            let blob_fee = params.and_then(|params| header.next_block_blob_fee(params));
+            history.base_fee_per_gas.push(base_fee.unwrap_or(0).into());
+            history.base_fee_per_blob_gas.push(blob_fee.unwrap_or(0));
         }
     }
     history.reward = (!percentiles.is_empty()).then_some(rewards);
@@ -267,19 +281,15 @@ fn check_percentiles(percentiles: &[f64]) -> RpcResult<()> {
     Ok(())
 }
 
-/// Returns the base fee and the blob base fee of the block after `header`.
-fn base_fees_after(api: &RpcApi, header: &Header) -> RpcResult<(u128, u128)> {
+/// Returns the base fee of the block after a stored one.
+fn base_fee_after(api: &RpcApi, header: &Header) -> RpcResult<Option<u64>> {
     // Read before the child, which may be applied in between.
     let pending = api.next_base_fee();
-    let base_fee =
-        api.store.header(header.number + 1)?.map_or(pending, |child| child.base_fee_per_gas);
-    let params = api.chain_spec().blob_params(header.timestamp);
-    let blob_fee = params.and_then(|params| header.next_block_blob_fee(params)).unwrap_or(0);
-    Ok((base_fee.unwrap_or(0).into(), blob_fee))
+    Ok(api.store.header(header.number + 1)?.map_or(pending, |child| child.base_fee_per_gas))
 }
 
-/// Returns the tip at each percentile of a block's gas, with its transactions ordered by tip.
-fn tips_at_percentiles(
+/// Returns the tips of a stored block at each percentile, from the caches if possible.
+fn stored_block_rewards(
     api: &RpcApi,
     header: &Sealed<Header>,
     percentiles: &[f64],
@@ -291,26 +301,38 @@ fn tips_at_percentiles(
     let rewards = api.caches.fee_rewards.get_or_load(key, || {
         let tips =
             api.caches.block_tips.get_or_load(header.hash(), || load_block_tips(api, header))?;
-        // From Amsterdam on, the header's `gasUsed` is not the sum of the receipts.
-        let paid_gas = tips.last().map_or(0, |(_, gas)| *gas);
-        let reward = |percentile: &f64| {
-            let threshold = (paid_gas as f64 * percentile / 100.0) as u64;
-            let reached = tips.get(tips.partition_point(|(_, gas)| *gas < threshold));
-            reached.or_else(|| tips.last()).map_or(0, |(tip, _)| *tip)
-        };
-        Ok((percentiles.iter().map(reward).collect(), percentiles.len() * size_of::<(u64, u128)>()))
+        Ok((tips_at_percentiles(&tips, percentiles), percentiles.len() * size_of::<(u64, u128)>()))
     });
     rewards.map(Arc::unwrap_or_clone)
 }
 
-/// Returns a block's entry for the tip cache and its size in bytes. The entry lists the distinct
-/// tips in ascending order, each with the cumulative gas used.
+/// Returns the tip at each percentile of a block's gas, given its [`sorted_block_tips`].
+fn tips_at_percentiles(tips: &[(u128, u64)], percentiles: &[f64]) -> Vec<u128> {
+    // From Amsterdam on, the header's `gasUsed` is not the sum of the receipts.
+    let paid_gas = tips.last().map_or(0, |(_, gas)| *gas);
+    let reward = |percentile: &f64| {
+        let threshold = (paid_gas as f64 * percentile / 100.0) as u64;
+        let reached = tips.get(tips.partition_point(|(_, gas)| *gas < threshold));
+        reached.or_else(|| tips.last()).map_or(0, |(tip, _)| *tip)
+    };
+    percentiles.iter().map(reward).collect()
+}
+
+/// Returns a block's entry for the tip cache and its size in bytes.
 fn load_block_tips(api: &RpcApi, header: &Sealed<Header>) -> RpcResult<(Vec<(u128, u64)>, usize)> {
     let block = api.store.block(header.number)?.filter(|block| block.hash() == header.hash());
     let block = block.ok_or_else(RpcError::header_not_found)?;
+    let mut tips = sorted_block_tips(&block);
+    tips.shrink_to(TIP_CAPACITY_MIN);
+    let bytes = tips.capacity() * size_of::<(u128, u64)>();
+    Ok((tips, bytes))
+}
+
+/// Returns a block's distinct tips in ascending order, each with the cumulative gas used.
+fn sorted_block_tips(block: &SealedBlock) -> Vec<(u128, u64)> {
     let mut by_tip: Vec<(u128, u64)> = (0..block.transactions.len())
         .map(|index| {
-            (effective_tip_at(&block, index).unwrap_or(0), block.transaction_gas_used(index))
+            (effective_tip_at(block, index).unwrap_or(0), block.transaction_gas_used(index))
         })
         .collect();
     by_tip.sort_unstable();
@@ -320,9 +342,7 @@ fn load_block_tips(api: &RpcApi, header: &Sealed<Header>) -> RpcResult<(Vec<(u12
         gas += equal_tips.iter().map(|(_, gas)| gas).sum::<u64>();
         tips.push((equal_tips[0].0, gas));
     }
-    tips.shrink_to(TIP_CAPACITY_MIN);
-    let bytes = tips.capacity() * size_of::<(u128, u64)>();
-    Ok((tips, bytes))
+    tips
 }
 
 fn gas_usage_ratio(used: u64, limit: u64) -> f64 {

@@ -13,7 +13,7 @@ use crate::{
             call::EVM_CALL_OR_TRANSFER,
             call_simulation::{
                 AMSTERDAM_TX_GAS_LIMIT_MAX, BlockAdvance, CallFailure, CallSimulation,
-                EthCallParams, request_fee_cap,
+                EthCallParams,
             },
         },
         method_metadata::state_read_at_param,
@@ -74,7 +74,7 @@ pub(crate) fn find_gas_limit(
     (request, block, state_overrides, block_overrides): EthCallParams,
     cancel: &CancelToken,
 ) -> RpcResult<U64> {
-    let request = request.into_call_request()?;
+    let request = request.into_call_request(cancel)?;
     let block = block.unwrap_or_default();
     let overrides = (state_overrides, block_overrides);
     let mut simulation = CallSimulation::for_transaction(api, block, &request, overrides, cancel)?;
@@ -119,7 +119,7 @@ fn affordable_gas_limit(
     simulation: &mut CallSimulation<'_>,
     request: &TransactionRequest,
 ) -> RpcResult<u64> {
-    let fee_cap = request_fee_cap(request);
+    let fee_cap = simulation.required_fee_cap(request);
     if fee_cap.is_zero() {
         return Ok(u64::MAX);
     }

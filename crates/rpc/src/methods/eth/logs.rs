@@ -4,6 +4,7 @@
 use crate::{
     context::{
         RpcApi,
+        block_id::ResolvedBlockRange,
         head_event::{EventLogPosition, LogFilterValues},
         json_conversion::{self, RpcLogList},
         workers::{CancelToken, read_timeout_error},
@@ -76,6 +77,10 @@ pub(crate) fn is_log_search_within(
                 (number, number)
             }
             FilterBlockOption::Range { from_block, to_block } => {
+                // The pending block may have to be built.
+                if [from_block, to_block].contains(&Some(BlockNumberOrTag::Pending)) {
+                    return Ok(false);
+                }
                 let number =
                     |tag: Option<_>| api.resolve_block_tag(tag.unwrap_or_default(), head).min(head);
                 (number(from_block), number(to_block))
@@ -254,31 +259,35 @@ impl RpcApi {
                 Ok(filter.to_rpc_logs(found))
             }
             FilterBlockOption::Range { from_block, to_block } => {
-                let head = self.store.head_number();
-                let from = from_block.map_or(head, |tag| self.resolve_block_tag(tag, head));
-                let to = to_block.map_or(head, |tag| self.resolve_block_tag(tag, head));
-                if self.rules.clamps_log_ranges {
-                    return self.logs_up_to_head(filter, from..=to, head, cancel);
+                let range = self.resolve_block_range(
+                    from_block.unwrap_or_default(),
+                    to_block.unwrap_or_default(),
+                )?;
+                let mut logs = if self.rules.clamps_log_ranges {
+                    self.logs_up_to_head(filter, &range, cancel)?
+                } else {
+                    check_block_range(&range)?;
+                    self.logs_between(filter, range.stored_blocks(), cancel)?
+                };
+
+                if let Some(block) = &range.pending {
+                    logs.extend(
+                        filter.matching_logs(block).map(|log| Log { block_hash: None, ..log }),
+                    );
                 }
-                check_block_range(from, to, head)?;
-                if from_block == Some(BlockNumberOrTag::Pending) {
-                    let block = self.pending_block()?;
-                    let logs = filter.matching_logs(&block);
-                    return Ok(logs.map(|log| Log { block_hash: None, ..log }).collect());
-                }
-                self.logs_between(filter, from, to, cancel)
+                Ok(logs)
             }
         }
     }
 
-    /// Returns the matching logs of blocks `from` to `to`, which must exist.
+    /// Returns the matching logs of `blocks`, which must exist.
     fn logs_between(
         &self,
         filter: &LogFilter,
-        from: u64,
-        to: u64,
+        blocks: RangeInclusive<u64>,
         cancel: &CancelToken,
     ) -> RpcResult<Vec<Log>> {
+        let (from, to) = blocks.into_inner();
         // The filter of a fork may begin below its first block.
         let from = from.max(self.store.genesis().header.number);
         if from > to {
@@ -321,14 +330,12 @@ impl RpcApi {
     fn logs_up_to_head(
         &self,
         filter: &LogFilter,
-        blocks: RangeInclusive<u64>,
-        head: u64,
+        range: &ResolvedBlockRange,
         cancel: &CancelToken,
     ) -> RpcResult<Vec<Log>> {
-        let from = *blocks.start();
-        let to = head.min(*blocks.end());
-        if from > head {
-            return Err(RpcError::block_out_of_range(head, from));
+        let (from, to) = range.stored_blocks().into_inner();
+        if from > range.newest_number() {
+            return Err(RpcError::block_out_of_range(range.head, from));
         }
         let mut logs = Vec::new();
         let bytes_max = self.rules.response_bytes_max as usize;
@@ -396,13 +403,13 @@ impl RpcApi {
     }
 }
 
-/// Checks that `from` to `to` is a valid block range for a query.
-pub(crate) fn check_block_range(from: u64, to: u64, head: u64) -> RpcResult<()> {
-    if from > to {
+/// Checks that a range is in order, and that all its blocks exist.
+pub(crate) fn check_block_range(range: &ResolvedBlockRange) -> RpcResult<()> {
+    if range.from > range.to {
         return Err(reversed_range_error());
     }
     // A truncated response would look complete to a client that knows the head from another node.
-    if to > head {
+    if range.to > range.newest_number() {
         return Err(RpcError::invalid_params("block range extends beyond current head block"));
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! `eth_getProof`: Merkle proofs of an account and its storage slots (EIP-1186).
 
 use crate::{
-    context::{RpcApi, workers::CancelToken},
+    context::{RpcApi, block_id::StateAtBlock, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         eth::state::parse_storage_slot,
@@ -15,7 +15,8 @@ use alloy_eips::BlockId;
 use alloy_primitives::{Address, U256};
 use alloy_rpc_types_eth::{EIP1186AccountProofResponse, EIP1186StorageProof};
 use alloy_serde::JsonStorageKey;
-use blockraft_primitives::limits::RPC_PROOF_KEY_COUNT_MAX;
+use blockraft_primitives::{AccountProof, StateDiff, limits::RPC_PROOF_KEY_COUNT_MAX};
+use std::sync::Arc;
 
 /// The limit on the number of storage keys in `eth_getProof`.
 const PROOF_KEY_LIMIT: ParamListLimit = ParamListLimit {
@@ -39,13 +40,13 @@ fn get_proof(
 ) -> RpcResult<EIP1186AccountProofResponse> {
     let slots: Vec<U256> =
         texts.iter().map(|text| parse_storage_slot(text)).collect::<RpcResult<_>>()?;
-    let block = api
-        .stored_header(block.unwrap_or_default())?
-        .ok_or_else(RpcError::header_not_found)?
-        .number;
-    api.ensure_complete_state_root(block)?;
-    ensure_no_loaded_accounts(api, block)?;
-    let proof = api.backend.account_proof(block, address, &slots, &|| cancel.should_stop())?;
+    let block = api.skip_empty_pending_block(block.unwrap_or_default());
+    let proof = if api.rules.proves_unsealed_state {
+        prove_unsealed_state(api, block, address, &slots, cancel)?
+    } else {
+        prove_sealed_state(api, block, address, &slots, cancel)?
+    };
+
     let account = proof.account.unwrap_or_default();
     let storage_proof = proof
         .slots
@@ -68,8 +69,58 @@ fn get_proof(
     })
 }
 
-/// Fails if a load has put accounts on top of a block, whose state root does not cover them.
-fn ensure_no_loaded_accounts(api: &RpcApi, block: u64) -> RpcResult<()> {
+/// Proves an account against the state root in a block's header. Fails if a test method has changed
+/// the account since, because the proof would contradict all other reads at that block.
+fn prove_sealed_state(
+    api: &RpcApi,
+    id: BlockId,
+    address: Address,
+    slots: &[U256],
+    cancel: &CancelToken,
+) -> RpcResult<AccountProof> {
+    let block = api.stored_header(id)?.ok_or_else(RpcError::header_not_found)?.number;
+    ensure_root_covers_loaded_accounts(api, block)?;
+    if api.account_edit_at(block, address).is_some() {
+        return Err(RpcError::server(format!(
+            "the state root of block {block} does not cover the changes that test methods have \
+             made to {address} on top of it: request the proof at the next block, which evm_mine \
+             makes"
+        )));
+    }
+    Ok(api.backend.account_proof(block, None, address, slots, &|| cancel.should_stop())?)
+}
+
+/// Proves an account in the state that other reads at a block see.
+fn prove_unsealed_state(
+    api: &RpcApi,
+    id: BlockId,
+    address: Address,
+    slots: &[U256],
+    cancel: &CancelToken,
+) -> RpcResult<AccountProof> {
+    let state = api.stored_or_pending_state_at(id)?;
+    let block = state.stored_block_number();
+    ensure_root_covers_loaded_accounts(api, block)?;
+    let changes = unsealed_changes(api, &state);
+    Ok(api
+        .backend
+        .account_proof(block, changes.as_deref(), address, slots, &|| cancel.should_stop())?)
+}
+
+/// Returns the changes in a state that its newest stored block does not commit to: the edits of
+/// test methods, and the pending block.
+pub(super) fn unsealed_changes(api: &RpcApi, state: &StateAtBlock) -> Option<Arc<StateDiff>> {
+    let development = api.store.development_state();
+    let edits = development.account_edits_at_block(state.stored_block_number());
+    match (edits.map(|edits| edits.merged_diff()), &state.pending_diff) {
+        (Some(edits), Some(pending)) => Some(Arc::new(edits.merged_with_later(pending))),
+        (edits, pending) => edits.or_else(|| pending.clone()),
+    }
+}
+
+/// Fails if a load has given a block accounts that its state root does not cover.
+fn ensure_root_covers_loaded_accounts(api: &RpcApi, block: u64) -> RpcResult<()> {
+    api.ensure_complete_state_root(block)?;
     let development = api.store.development_state();
     if development.account_edits_at_block(block).is_some_and(|edits| edits.has_loaded_accounts) {
         return Err(RpcError::server(format!(

@@ -117,7 +117,7 @@ fn simulate_v1(
     if blocks.is_empty() {
         return Err(RpcError::invalid_params("empty input"));
     }
-    let base = api.state_at(block.unwrap_or_default())?;
+    let base = api.stored_or_pending_state_at(block.unwrap_or_default())?;
     let blocks = block_plan::plan_simulated_blocks(&base.header, blocks)?;
     let mut simulator = BlockSimulator::new(api, base, options, cancel);
     blocks.into_iter().map(|block| simulator.simulate_block(block)).collect()

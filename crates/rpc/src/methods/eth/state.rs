@@ -4,6 +4,7 @@ use crate::{
     context::{RpcApi, forked_state_reads::attach_current_trial, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
+        eth::proof::unsealed_changes,
         method_metadata::{
             RpcMethodProperties, UpstreamRpcRouting, proof_read_at_param, state_read_at_param,
         },
@@ -16,9 +17,7 @@ use alloy_consensus::TrieAccount;
 use alloy_eips::BlockId;
 use alloy_primitives::{Address, B256, Bytes, U64, U256, hex};
 use alloy_rpc_types_eth::AccountInfo;
-use blockraft_primitives::{
-    Account, AccountProof, StateReader, limits::RPC_STORAGE_VALUE_COUNT_MAX,
-};
+use blockraft_primitives::{Account, StateDiff, StateReader, limits::RPC_STORAGE_VALUE_COUNT_MAX};
 use blockraft_storage::StateView;
 use jsonrpsee::types::Params;
 use std::collections::BTreeMap;
@@ -124,10 +123,8 @@ impl RpcApi {
 
     /// Returns the state at a block; at `pending`, with the pool applied.
     pub fn state_view_at(&self, block: Option<BlockId>) -> RpcResult<StateView> {
-        match block.unwrap_or_default() {
-            id if id.is_pending() && self.pool.read().executable_and_queued_counts().0 > 0 => {
-                Ok(attach_current_trial(self.pending_state()?.0))
-            }
+        match self.skip_empty_pending_block(block.unwrap_or_default()) {
+            id if id.is_pending() => Ok(attach_current_trial(self.pending_state()?.0)),
             id => Ok(self.state_at(id)?.view),
         }
     }
@@ -148,13 +145,22 @@ fn get_account(
     (address, block): (Address, Option<BlockId>),
     cancel: &CancelToken,
 ) -> RpcResult<Option<TrieAccount>> {
-    let state = api.state_at(block.unwrap_or_default())?;
-    if state.view.account(address)?.is_none() {
+    let block = api.skip_empty_pending_block(block.unwrap_or_default());
+    let state = api.stored_or_pending_state_at(block)?;
+    let Some(Account { nonce, balance, code_hash }) = state.view.account(address)? else {
         return Ok(api.rules.absent_account_is_empty.then(TrieAccount::default));
-    }
-    let AccountProof { account, storage_root, .. } =
-        api.backend.account_proof(state.header.number, address, &[], &|| cancel.should_stop())?;
-    let Account { nonce, balance, code_hash } = account.unwrap_or_default();
+    };
+
+    // Other accounts have no effect on the storage root.
+    let changes = unsealed_changes(api, &state).map(|changes| {
+        let own = changes.accounts.iter().filter(|account| account.address == address);
+        StateDiff { accounts: own.cloned().collect(), codes: Vec::new() }
+    });
+    let block = state.stored_block_number();
+    let storage_root = api
+        .backend
+        .account_proof(block, changes.as_ref(), address, &[], &|| cancel.should_stop())?
+        .storage_root;
     Ok(Some(TrieAccount { nonce, balance, code_hash, storage_root }))
 }
 

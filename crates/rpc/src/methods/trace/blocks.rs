@@ -8,9 +8,7 @@ use super::{
 };
 use crate::{
     context::{
-        RpcApi,
-        block_id::refuse_pending_block,
-        sender_recovery,
+        RpcApi, sender_recovery,
         workers::{CancelToken, evm_timeout_error},
     },
     error::{RpcError, RpcResult},
@@ -154,7 +152,6 @@ fn modified_accounts(
     cancel: &CancelToken,
 ) -> RpcResult<BTreeSet<Address>> {
     let number = |index: usize, DecimalNumberOrBlockId(id)| {
-        refuse_pending_block(id)?;
         let number = api.resolve_block_id(id)?;
         number.ok_or_else(|| RpcError::server(format!("block {index} not found")))
     };
@@ -192,6 +189,10 @@ fn modified_accounts(
         );
         let executed = execute_block(&spec, &state, header, transactions, ommers, withdrawals)
             .map_err(RpcError::server)?;
+        // The edits of test methods enter the state root with the next block.
+        if let Some(edits) = api.store.development_state().account_edits_at_block(number - 1) {
+            modified.extend(edits.merged_diff().accounts.iter().map(|account| account.address));
+        }
         modified.extend(executed.diff.accounts.iter().map(|account| account.address));
         if modified.len() > RPC_TRACE_FILTER_COUNT_MAX {
             let text = format!(

@@ -174,7 +174,7 @@ fn trace_call(
         Some(index) => state_inside_block(api, block, index as usize, overrides, cancel)?,
         None => CallSimulation::at_block(api, block, overrides, cancel)?,
     };
-    let tx = simulation.build_tx_env(request.into_call_request()?)?;
+    let tx = simulation.build_tx_env(request.into_call_request(cancel)?)?;
     trace_with_requested_tracer(
         &mut simulation,
         tx,

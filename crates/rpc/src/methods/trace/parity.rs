@@ -160,12 +160,12 @@ enum DecimalNumberOrBlockTag {
     Tag(BlockNumberOrTag),
 }
 
-/// Resolves a number or tag to a block number. The default is `head`.
-fn resolve_block_number(api: &RpcApi, block: Option<DecimalNumberOrBlockTag>, head: u64) -> u64 {
-    match block {
-        Some(DecimalNumberOrBlockTag::Number(number)) => number,
-        Some(DecimalNumberOrBlockTag::Tag(tag)) => api.resolve_block_tag(tag, head),
-        None => head,
+impl From<DecimalNumberOrBlockTag> for BlockNumberOrTag {
+    fn from(block: DecimalNumberOrBlockTag) -> Self {
+        match block {
+            DecimalNumberOrBlockTag::Number(number) => Self::Number(number),
+            DecimalNumberOrBlockTag::Tag(tag) => tag,
+        }
     }
 }
 
@@ -176,50 +176,52 @@ fn trace_filter(
     cancel: &CancelToken,
 ) -> RpcResult<Vec<LocalizedTransactionTrace>> {
     let TraceFilterParam { from_block, to_block, rest: filter } = filter;
-    let head = api.store.head_number();
     let from = match from_block {
-        None if api.rules.traces_from_first_block => {
-            api.resolve_block_tag(BlockNumberOrTag::Earliest, head)
-        }
-        block => resolve_block_number(api, block, head),
+        Some(block) => block.into(),
+        None if api.rules.traces_from_first_block => BlockNumberOrTag::Earliest,
+        None => BlockNumberOrTag::Latest,
     };
-    let to = resolve_block_number(api, to_block, head);
-    check_block_range(from, to, head)?;
+    let range = api.resolve_block_range(from, to_block.map(Into::into).unwrap_or_default())?;
+    check_block_range(&range)?;
+
     let matcher = filter.matcher();
     let mut skip_count = filter.after.unwrap_or(0) as usize;
     let count = filter.count.map_or(usize::MAX, |count| count as usize);
-    if matches!(from_block, Some(DecimalNumberOrBlockTag::Tag(BlockNumberOrTag::Pending))) {
-        let block = api.pending_block()?;
-        let calls = block_call_traces(api, &block, cancel)?.into_iter();
-        let matching = calls.filter(|call| matcher.matches(&call.trace));
-        return Ok(matching.skip(skip_count).take(count).collect());
-    }
     let mut found = Vec::new();
     let needs_sender = !filter.from_address.is_empty()
         && (filter.to_address.is_empty() || filter.mode == TraceFilterMode::Intersection);
     let mut scan = (needs_sender && api.fork_backend().is_none())
         .then(|| TraceFilterSenderScan::new(api, &filter.from_address, cancel));
-    let mut blocks = from..to + 1;
+    let mut blocks = range.from..range.stored_blocks().end() + 1;
+    let mut pending = range.pending.clone();
     while found.len() < count {
-        if let Some(scan) = &mut scan {
+        if let Some(scan) = &mut scan
+            && !blocks.is_empty()
+        {
             blocks.start = scan.next_candidate_block(blocks.clone());
         }
-        let Some(number) = blocks.next() else { break };
         if cancel.should_stop() {
             return Err(evm_timeout_error());
         }
-        let Some(block) = api.store.block(number)? else { continue };
-        let calls = match scan.as_mut().and_then(|scan| scan.candidate_transactions(&block)) {
-            // A transaction that is traced alone runs twice.
-            Some(indices) if 2 * indices.len() < block.transactions.len() => {
-                call_traces_at_indices(api, &block, &indices, cancel)?
+
+        let calls = if let Some(number) = blocks.next() {
+            let Some(block) = api.store.block(number)? else { continue };
+            match scan.as_mut().and_then(|scan| scan.candidate_transactions(&block)) {
+                // A transaction that is traced alone runs twice.
+                Some(indices) if 2 * indices.len() < block.transactions.len() => {
+                    call_traces_at_indices(api, &block, &indices, cancel)?
+                }
+                _ => block_call_traces(api, &block, cancel)?,
             }
-            _ => block_call_traces(api, &block, cancel)?,
+        } else if let Some(block) = pending.take() {
+            block_call_traces(api, &block, cancel)?
+        } else {
+            break;
         };
         let mut matching = calls.into_iter().filter(|call| matcher.matches(&call.trace));
         skip_count -= matching.by_ref().take(skip_count).count();
         found.extend(matching.take(count - found.len()));
-        if found.len() > RPC_TRACE_FILTER_COUNT_MAX && to > from {
+        if found.len() > RPC_TRACE_FILTER_COUNT_MAX && range.to > range.from {
             let text = format!(
                 "query exceeds max results {RPC_TRACE_FILTER_COUNT_MAX}, ask for fewer with count"
             );
@@ -268,7 +270,7 @@ pub fn trace_call(
     let overrides = (state_overrides, block_overrides);
     let mut simulation =
         CallSimulation::at_block(api, block.unwrap_or_default(), overrides, cancel)?;
-    let tx = simulation.build_tx_env(request.into_call_request()?)?;
+    let tx = simulation.build_tx_env(request.into_call_request(cancel)?)?;
     Ok(trace_with_parity_tracer(&mut simulation, &tx, &types, &mut TraceBudget::default())?.0)
 }
 
@@ -289,7 +291,7 @@ fn trace_call_many(
         let (request, types) = call;
         // Restore the environment, because a call without a gas price sets the base fee to zero.
         simulation.env = env.clone();
-        let tx = simulation.build_tx_env(request.into_call_request()?)?;
+        let tx = simulation.build_tx_env(request.into_call_request(cancel)?)?;
         let (results, changed) =
             trace_with_parity_tracer(&mut simulation, &tx, &types, &mut budget)?;
         simulation.state.commit(changed);

@@ -5,7 +5,6 @@ use super::state_inside_block;
 use crate::{
     context::{
         RpcApi,
-        block_id::refuse_pending_block,
         workers::{CancelToken, evm_timeout_error},
     },
     error::{RpcError, RpcResult},
@@ -20,7 +19,7 @@ use alloy_primitives::{Address, B256, Bytes, U256, hex, keccak256};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use blockraft_api::Quantity;
 use blockraft_primitives::{
-    StateReader,
+    AccountChange, StateReader,
     limits::{RPC_ACCOUNT_RANGE_COUNT_MAX, RPC_STATE_RANGE_COUNT_MAX},
 };
 use blockraft_storage::SlotWithPreimage;
@@ -48,7 +47,7 @@ pub(super) fn register(module: &mut MethodRegistry) {
         RpcMethodThreadPolicy::Read,
         "debug_codeByHash",
         LOCAL_READ,
-        |api, (hash, _): (B256, IgnoredParam)| Ok(api.store.code_by_hash(&hash)?),
+        |api, (hash, _): (B256, IgnoredParam)| api.code_by_hash(&hash),
     );
 }
 
@@ -85,26 +84,38 @@ fn storage_range_at(
     let block = api.header(hash.into())?;
     let block = block.ok_or_else(|| RpcError::server(format!("block {hash} not found")))?;
     let simulation = state_inside_block(api, hash.into(), index, (None, None), cancel)?;
+    let edit = api.account_edit_at(block.number - 1, address);
     let changed = simulation.state.cache.accounts.get(&address);
     let is_new = changed.is_some_and(|account| {
         matches!(account.account_state, AccountState::StorageCleared | AccountState::NotExisting)
     });
-    let changes = changed.map(|account| &account.storage);
+    let is_wiped = is_new
+        || edit
+            .as_ref()
+            .is_some_and(|edit| edit.storage_wiped || edit.change == AccountChange::Deleted);
+
+    let mut changes = BTreeMap::new();
+    if let Some(edit) = edit.filter(|_| !is_new) {
+        changes.extend(edit.storage.iter().map(|change| (change.slot, change.value)));
+    }
+    if let Some(account) = changed {
+        changes.extend(account.storage.iter().map(|(slot, value)| (*slot, *value)));
+    }
+
     let mut slots = BTreeMap::new();
-    if !is_new {
+    if !is_wiped {
         let parent = persist_through(api, block.number - 1)?;
-        let read_count = count_max + 1 + changes.map_or(0, |changes| changes.len());
-        let found = api.store.slots_at(&address, &from, parent, read_count)?;
+        let found = api.store.slots_at(&address, &from, parent, count_max + 1 + changes.len())?;
         slots.extend(
             found.into_iter().map(|SlotWithPreimage { hash, slot, value }| (hash, (slot, value))),
         );
     }
-    for (slot, value) in changes.into_iter().flatten() {
-        let hash = keccak256(B256::from(*slot));
+    for (slot, value) in changes {
+        let hash = keccak256(B256::from(slot));
         if hash < from || value.is_zero() {
             slots.remove(&hash)
         } else {
-            slots.insert(hash, (*slot, *value))
+            slots.insert(hash, (slot, value))
         };
     }
     let next_key = slots.keys().nth(count_max).copied();
@@ -126,9 +137,7 @@ fn account_range(
     (id, start, count_max, no_code, no_storage, _): AccountRangeParams,
     cancel: &CancelToken,
 ) -> RpcResult<Value> {
-    if api.pool.read().executable_and_queued_counts().0 > 0 {
-        refuse_pending_block(id)?;
-    }
+    let id = api.skip_empty_pending_block(id);
     let header = api.stored_header(id)?.ok_or_else(|| RpcError::server("block not found"))?;
     let from = first_key_with_prefix(&start.unwrap_or_default());
     let count_max = match count_max.map(u64::from) {
@@ -138,6 +147,13 @@ fn account_range(
     let no_code = no_code.unwrap_or(false);
     let no_storage = no_storage.unwrap_or(false);
     api.ensure_complete_state_root(header.number)?;
+    if api.store.development_state().account_edits_at_block(header.number).is_some() {
+        return Err(RpcError::server(format!(
+            "the state root of block {} does not cover the changes that test methods have made on \
+             top of it: list the accounts at the next block, which evm_mine makes",
+            header.number
+        )));
+    }
     let number = persist_through(api, header.number)?;
     let view = api.state_at(id)?.view;
     let found = api.store.accounts_at(&from, number, count_max + 1)?;
@@ -150,8 +166,10 @@ fn account_range(
         }
         let address = found.address;
         let account = found.account;
-        let root =
-            api.backend.account_proof(number, address, &[], &|| cancel.should_stop())?.storage_root;
+        let root = api
+            .backend
+            .account_proof(number, None, address, &[], &|| cancel.should_stop())?
+            .storage_root;
         let mut account_json = json!({
             "balance": account.balance.to_string(),
             "nonce": account.nonce,

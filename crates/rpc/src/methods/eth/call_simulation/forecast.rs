@@ -43,7 +43,7 @@ impl<'a> CallSimulation<'a> {
             });
         }
 
-        let head = api.state_at(id)?;
+        let head = api.state_at(BlockId::latest())?;
         let header = api.next_header(&head.header);
         let mut simulation = Self::new(api, head.view, &header, cancel);
         simulation.is_forecast = true;

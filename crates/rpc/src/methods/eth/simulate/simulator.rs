@@ -41,7 +41,7 @@ use blockraft_execution::{
     BlockAccessListBuilder, GasUsed, PostExecutionRules, apply_post_execution_changes,
     apply_pre_execution_changes,
 };
-use blockraft_primitives::{Receipt, SealedBlock, Transaction};
+use blockraft_primitives::{Receipt, SealedBlock, StateDiff, Transaction};
 use blockraft_validation::receipts_root_and_bloom;
 use revm::{
     Database, DatabaseCommit,
@@ -59,8 +59,10 @@ pub(super) struct BlockSimulator<'a> {
     api: &'a RpcApi,
     options: SimulateOptions,
     simulation: CallSimulation<'a>,
-    /// Number of the block on which the simulation is based.
+    /// Number of the newest stored block below the simulated ones.
     base_block_number: u64,
+    /// The changes of the pending block, if the simulation follows it.
+    pending_diff: Option<Arc<StateDiff>>,
     parent: Sealed<Header>,
     /// Execution gas that the request may still use.
     gas_left: u64,
@@ -106,13 +108,15 @@ impl<'a> BlockSimulator<'a> {
         options: SimulateOptions,
         cancel: &'a CancelToken,
     ) -> Self {
+        let base_block_number = base.stored_block_number();
         let simulation = CallSimulation::new(api, base.view, &base.header, cancel);
         Self {
             api,
             options,
             gas_left: simulation.execution_gas_cap(),
             simulation,
-            base_block_number: base.header.number,
+            base_block_number,
+            pending_diff: base.pending_diff,
             parent: base.header,
         }
     }
@@ -137,7 +141,8 @@ impl<'a> BlockSimulator<'a> {
         let mut results = SimulatedBlockResults { bal_builder, ..SimulatedBlockResults::default() };
         self.apply_pre_execution_changes(&header, &mut results)?;
         for call in calls {
-            self.simulate_call(&header, call.into_call_request()?, &mut results)?;
+            let call = call.into_call_request(self.simulation.cancel)?;
+            self.simulate_call(&header, call, &mut results)?;
         }
         let requests = self.apply_post_execution_changes(&header, &mut results, &withdrawals)?;
 
@@ -211,7 +216,10 @@ impl<'a> BlockSimulator<'a> {
 
     fn state_root(&self, number: u64) -> RpcResult<B256> {
         let keeps_empty = !self.api.chain_spec().is_spurious_dragon_active_at_block(number);
-        let changes = cached_state_diff(&self.simulation.state, keeps_empty);
+        let mut changes = cached_state_diff(&self.simulation.state, keeps_empty);
+        if let Some(pending) = &self.pending_diff {
+            changes = pending.merged_with_later(&changes);
+        }
         Ok(self.api.backend.state_root_with_changes(self.base_block_number, &changes, &|| {
             self.simulation.check_not_cancelled().is_err()
         })?)
