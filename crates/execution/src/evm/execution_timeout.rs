@@ -10,7 +10,7 @@ use std::{
 
 /// The time limit for building a block, on the caller's clock. Once it has passed, the remaining
 /// candidates are skipped. It is checked between transactions, and only after the first one is
-/// included.
+/// included or dropped.
 #[derive(Clone)]
 pub struct ExecutionDeadline(Arc<dyn Fn() -> bool + Send + Sync>);
 
@@ -40,12 +40,27 @@ impl fmt::Debug for ExecutionDeadline {
 pub struct TxTimeoutWatchdog {
     ticks: Arc<AtomicU32>,
     tick_count_max: u32,
+    /// The last tick during which a transaction began.
+    last_start_tick: Arc<AtomicU32>,
 }
 
 impl TxTimeoutWatchdog {
     /// Creates a watchdog that lets a transaction run for `tick_count_max` full ticks.
     pub fn new(tick_count_max: u32) -> Self {
-        Self { ticks: Arc::default(), tick_count_max }
+        Self { ticks: Arc::default(), tick_count_max, last_start_tick: Arc::default() }
+    }
+
+    /// Returns a watchdog with the same clock and limit, whose transactions do not advance this
+    /// one's [`Self::last_start_tick`].
+    #[must_use]
+    pub fn with_separate_progress(&self) -> Self {
+        Self { last_start_tick: Arc::default(), ..self.clone() }
+    }
+
+    /// Returns the last tick during which a transaction began. It stands still while execution
+    /// hangs.
+    pub fn last_start_tick(&self) -> u32 {
+        self.last_start_tick.load(Ordering::Relaxed)
     }
 
     /// Advances the transaction timeout clock by one tick. Call it at regular intervals while
@@ -77,8 +92,12 @@ impl TxExecutionTimer {
 
     /// Restarts the timer for a new transaction.
     pub(crate) fn restart(&mut self) {
-        if let Some(watchdog) = &self.watchdog {
-            self.started_at_tick = watchdog.ticks.load(Ordering::Relaxed);
+        let Some(watchdog) = &self.watchdog else { return };
+        let tick = watchdog.ticks.load(Ordering::Relaxed);
+        // Each thread writes the shared value at most once in a tick.
+        if tick != self.started_at_tick {
+            self.started_at_tick = tick;
+            watchdog.last_start_tick.fetch_max(tick, Ordering::Relaxed);
         }
     }
 

@@ -14,6 +14,7 @@ use crate::{
         keccak_precomputation::{PREFETCH_GROUP_LEN, TxPrefetcher},
         system_calls::run_pre_execution_calls,
         tx_executor::{TxExecutor, TxExecutorMode},
+        tx_rejection::TxRejection,
     },
     rwset::{
         packed::ReadWriteSetPacker,
@@ -121,7 +122,8 @@ impl<'a, 's> SpeculativeWorker<'a, 's> {
     }
 
     /// Runs the transactions at `indices` in this order and adds their outcomes, `None` for a
-    /// rejected one. Stops early if `should_stop` returns `true`.
+    /// rejected one. Stops early if `should_stop` returns `true`. After a timeout, the remaining
+    /// transactions get no outcome, because the block has probably no time left for them.
     pub(crate) fn run(
         &mut self,
         transactions: &[Transaction],
@@ -131,13 +133,13 @@ impl<'a, 's> SpeculativeWorker<'a, 's> {
     ) {
         let Self { executor, outputs, packer } = self;
         let prefetch = TxPrefetcher::new(indices.iter().map(|index| &transactions[*index]));
-        for (first_index, indices) in
+        for (first_index, group) in
             (0..).step_by(PREFETCH_GROUP_LEN).zip(indices.chunks(PREFETCH_GROUP_LEN))
         {
             if should_stop() {
                 return;
             }
-            let accounts = indices.iter().flat_map(|index| {
+            let accounts = group.iter().flat_map(|index| {
                 let tx = &transactions[*index];
                 iter::once(tx.signer()).chain(tx.to())
             });
@@ -147,18 +149,30 @@ impl<'a, 's> SpeculativeWorker<'a, 's> {
             let state = executor.state();
             let prefetch_state = || state.borrow_mut().prefetch(accounts, slots);
             let _ = catch_unwind(AssertUnwindSafe(prefetch_state));
-            for ((number, index), output) in (first_index..).zip(indices).zip(&mut *outputs) {
+
+            let mut run_count = 0;
+            for ((number, index), output) in (first_index..).zip(group).zip(&mut *outputs) {
                 prefetch.prepare(number);
                 // A rejected transaction writes nothing. The committer runs it again.
-                let _ = executor.run(&transactions[*index], output);
+                let result = executor.run(&transactions[*index], output);
+                if matches!(result, Err(TxRejection::TimedOut)) {
+                    break;
+                }
                 executor.state().borrow_mut().write(&output.writes);
+                run_count += 1;
             }
+
             outcomes.extend(
-                indices
+                group[..run_count]
                     .iter()
                     .zip(&mut *outputs)
                     .map(|(index, output)| (*index, output.pack(packer))),
             );
+            if run_count < group.len() {
+                let remaining = &indices[first_index + run_count..];
+                outcomes.extend(remaining.iter().map(|index| (*index, None)));
+                return;
+            }
         }
     }
 }

@@ -93,7 +93,7 @@ impl BlockTxSelection {
     ) -> bool {
         if self.gas_left_at_deadline_check - gas_left >= DEADLINE_CHECK_INTERVAL_GAS {
             self.gas_left_at_deadline_check = gas_left;
-            self.is_closed |= self.deadline.as_ref().is_some_and(ExecutionDeadline::has_passed);
+            self.close_if_overdue();
         }
         self.is_closed |= gas_left < self.tx_gas_min;
         let blob_gas = tx.blob_gas_used().unwrap_or_default();
@@ -128,7 +128,12 @@ impl BlockTxSelection {
             self.is_closed |= self.oversized_count >= OVERSIZED_CANDIDATES_MAX;
         }
         match self.drop_reason(rejection, tx) {
-            Some(reason) => self.dropped.push((index, reason)),
+            Some(reason) => {
+                self.dropped.push((index, reason));
+                // An aborted transaction has taken time, but no gas. A skipped one does not close
+                // the block, because it would close every later block too.
+                self.close_if_overdue();
+            }
             None => self.skip(index, tx.signer()),
         }
     }
@@ -139,6 +144,10 @@ impl BlockTxSelection {
         if !self.is_closed {
             self.skipped_senders.insert(sender);
         }
+    }
+
+    fn close_if_overdue(&mut self) {
+        self.is_closed |= self.deadline.as_ref().is_some_and(ExecutionDeadline::has_passed);
     }
 
     /// Returns the reason to drop a rejected transaction, or `None` if it may run in a later block.

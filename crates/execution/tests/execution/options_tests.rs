@@ -112,6 +112,43 @@ fn timed_out_transaction_is_dropped_during_block_building() {
 }
 
 #[test]
+fn timed_out_transaction_closes_an_overdue_block_and_counts_as_progress() {
+    let (chain, mut txs) = chain_with_endless_call();
+    let endless =
+        |n| sent_by(user(n), TxEip1559 { gas_limit: 500_000, ..call(0, ENDLESS_LOOP, 1) });
+    txs.splice(..0, [endless(51), endless(52)]);
+    let attributes = chain.attributes();
+    let input = BlockBuildInput {
+        spec: &chain.spec,
+        parent: &chain.head,
+        attributes: &attributes,
+        candidate_transactions: &txs,
+    };
+
+    for (is_overdue, dropped) in [(true, &[0][..]), (false, &[0, 1, 22])] {
+        for threads in [1, 2, 4] {
+            let watchdog = TxTimeoutWatchdog::new(100);
+            let unused = watchdog.with_separate_progress();
+            let state = WatchdogTickingState { state: chain.state.clone(), watchdog: &watchdog };
+            let options = ExecutionOptions {
+                watchdog: Some(watchdog.clone()),
+                deadline: Some(ExecutionDeadline::new(move || is_overdue)),
+                ..ExecutionOptions::with_threads(threads)
+            };
+            let built = build_block_parallel(&input, &state, options).unwrap().block;
+
+            let found: Vec<_> = built.dropped_transactions.iter().map(|(at, _)| *at).collect();
+            assert_eq!(found, dropped, "{threads} threads");
+            assert_eq!(built.transactions.len(), if is_overdue { 0 } else { 39 });
+            if !is_overdue {
+                assert!(watchdog.last_start_tick() > 300, "{threads} threads");
+            }
+            assert_eq!(unused.last_start_tick(), 0);
+        }
+    }
+}
+
+#[test]
 fn timed_out_transaction_is_reported_during_block_validation() {
     let (mut chain, txs) = chain_with_endless_call();
     let parent = chain.state.clone();
