@@ -73,9 +73,12 @@ impl ArtifactDirectories {
         directories
     }
 
-    /// Returns the artifacts below the roots, without the uploaded ones.
-    pub(crate) fn into_built_artifacts(self) -> Vec<Arc<ContractArtifact>> {
-        self.state.into_inner().built.into_values().flat_map(|file| file.artifacts).collect()
+    /// Reads the artifacts below `roots` once. Also returns a message if some cannot be read.
+    pub(crate) fn read_once(roots: Vec<PathBuf>) -> (Vec<Arc<ContractArtifact>>, Option<String>) {
+        let directories = Self { roots, upload_dir: None, state: Mutex::default() };
+        let mut files = LoadedFiles::default();
+        let skipped = directories.reload(&mut files);
+        (files.built.into_values().flat_map(|file| file.artifacts).collect(), skipped)
     }
 
     /// Reads the files that have changed, unless the listing is recent and there was no upload.

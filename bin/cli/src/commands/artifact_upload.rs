@@ -7,11 +7,11 @@ use crate::{
     system::{
         rpc_client::{RESPONSE_TIMEOUT, RpcEndpoint, explain_request_error, redact_url},
         runtimes::create_runtime,
-        terminal_output::OutputFormat,
+        terminal_output::{OutputFormat, print_warning},
     },
 };
 use alloy_primitives::U64;
-use anyhow::{anyhow, ensure};
+use anyhow::{anyhow, bail};
 use blockraft_contract_abi::ContractArtifact;
 use jsonrpsee::{
     core::{ClientError, client::ClientT},
@@ -36,15 +36,19 @@ struct UploadOutcome {
 
 pub(crate) fn run(args: ArtifactUploadArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let node = RpcEndpoint::new(&args.rpc, args.cacert.as_deref())?;
-    let mut artifacts = ArtifactDirectories::open(args.directories, None).into_built_artifacts();
+    let (mut artifacts, skipped) = ArtifactDirectories::read_once(args.directories);
     // forge writes each broadcast twice.
     let mut records = BTreeSet::new();
     artifacts.retain(|artifact| !artifact.is_deployment() || records.insert(artifact.clone()));
-    ensure!(
-        !artifacts.is_empty(),
-        "no artifacts were found: build the project, and pass its root, Foundry's `out` or \
-         Hardhat's `artifacts` directory"
-    );
+    if artifacts.is_empty() {
+        if let Some(skipped) = &skipped {
+            print_warning(skipped);
+        }
+        bail!(
+            "no artifacts were found: build the project, and pass its root, Foundry's `out` or \
+             Hardhat's `artifacts` directory"
+        );
+    }
 
     let UploadOutcome { has_new, chain_id } =
         create_runtime()?.block_on(upload(node, &args.rpc, into_requests(&artifacts)?))?;
@@ -72,6 +76,9 @@ pub(crate) fn run(args: ArtifactUploadArgs, format: OutputFormat) -> anyhow::Res
         format!("{url} already has the names and ABIs of {sent}")
     };
     format.print(&result, &text);
+    if let Some(skipped) = skipped {
+        bail!("{skipped}; correct or remove those files, or pass only the other directories");
+    }
     Ok(ExitCode::SUCCESS)
 }
 

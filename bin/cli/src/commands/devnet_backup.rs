@@ -7,7 +7,7 @@ use super::{
     devnet_member::parse_devnet_member_dir,
     last_run_settings::LastRunSettings,
 };
-use crate::accounts::DEV_ACCOUNT_COUNT;
+use crate::{accounts::DEV_ACCOUNT_COUNT, system::terminal_output::print_warning};
 use alloy_primitives::keccak256;
 use anyhow::Context;
 use blockraft_primitives::limits::ARTIFACT_FILE_BYTES_MAX;
@@ -66,7 +66,10 @@ pub(super) fn collect_attachments(root: &Path) -> anyhow::Result<Vec<BackupAttac
     let mut files =
         read_uploads(&uploads).with_context(|| format!("cannot read {}", uploads.display()))?;
     // The machine that restores the backup may lack the project.
-    let built = ArtifactDirectories::open(run.artifact_dirs, None).into_built_artifacts();
+    let (built, skipped) = ArtifactDirectories::read_once(run.artifact_dirs);
+    if let Some(warning) = skipped {
+        print_warning(&warning);
+    }
     for upload in into_requests(&built)? {
         files.insert(serde_json::to_vec(&upload)?);
     }

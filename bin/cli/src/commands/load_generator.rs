@@ -63,7 +63,13 @@ pub(crate) fn run(args: &LoadGeneratorArgs, format: OutputFormat) -> anyhow::Res
             stop = signals::wait_for_stop_signal(false) => stop?,
             result = load.run() => result?,
         }
-        anyhow::Ok(load.acknowledged_count)
+        let sent = load.acknowledged_count;
+        if let Some(requested) = tx_count_limit.filter(|requested| sent < *requested) {
+            anyhow::bail!(
+                "the load was interrupted after {sent} of {requested} transactions were acknowledged"
+            );
+        }
+        anyhow::Ok(sent)
     })?;
     let text = format!("{sent} transactions were acknowledged");
     format.print(&serde_json::json!({ "acknowledged": sent }), &text);
