@@ -705,6 +705,7 @@ schemas:
           node: {type: [integer, 'null']}
           reason: {type: string}
       notDialled: {type: array, items: {type: integer}}
+      lacksDiskSpace: {type: boolean}
       warning: {type: string}
       follow:
         type: object

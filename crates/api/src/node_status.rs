@@ -74,7 +74,10 @@ pub struct ClusterStatus {
     /// cluster was moved or copied.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_dialled: Vec<NodeId>,
-    /// A warning about a risky configuration of this node, or about a block that failed its
+    /// Whether this node's disk is full or nearly so. Writes must not depend on such a node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_disk_space: bool,
+    /// A warning about this node's disk or a risky configuration, or about a block that failed its
     /// execution audit. It does not affect readiness.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,

@@ -13,7 +13,7 @@ pub enum WriteStopCause {
     NoLeader,
     /// A disk is full, or nearly so.
     DiskFull,
-    /// A write to the Raft log, or applying it, makes no progress.
+    /// A write to the Raft log, applying it, or building a block makes no progress.
     DiskStalled,
     /// A data directory was deleted, moved or replaced.
     DataDirMissing,

@@ -1,5 +1,5 @@
 //! Compares a member's clock with those of the other voters. Block timestamps never decrease, so a
-//! leader's wrong clock cannot be corrected later.
+//! chain needs hours to recover from a leader whose clock is hours ahead.
 
 use blockraft_primitives::limits::CLOCK_OFFSET_MS_MAX;
 
@@ -33,8 +33,8 @@ pub(crate) fn evaluate_clock_skew(peer_offsets: &[i64], voter_count: usize) -> C
 /// too large for a leader. `peer_offsets` are the offsets of other voters' clocks from this one.
 ///
 /// The cluster's clock is the median of the voters'. With an even number, the slower of the middle
-/// two is used: a chain recovers from timestamps that stall for a while, but never from timestamps
-/// that have run ahead.
+/// two is used: a chain recovers at once from timestamps that have stalled, but only slowly from
+/// timestamps that have run ahead.
 fn excess_clock_offset_ms(peer_offsets: &[i64]) -> Option<i64> {
     let mut clocks = [peer_offsets, &[0]].concat();
     clocks.sort_unstable();

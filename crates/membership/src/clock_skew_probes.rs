@@ -20,6 +20,17 @@ pub struct PeerClockSample<T> {
     pub received_at: T,
 }
 
+impl<T: Copy + Sub<Output = Duration>> PeerClockSample<T> {
+    /// Returns the milliseconds by which the peer's clock is at least ahead of a clock that showed
+    /// `unix_ms` when the response arrived; negative if it is behind. The round trip alone gives
+    /// none.
+    pub fn proven_offset_ms(&self, unix_ms: u64) -> i64 {
+        let round_trip_ms = (self.received_at - self.sent_at).as_millis() as u64;
+        let closest_ms = unix_ms.clamp(self.unix_ms, self.unix_ms.saturating_add(round_trip_ms));
+        closest_ms.cast_signed() - unix_ms.cast_signed()
+    }
+}
+
 /// A reading of this member's wall clock that is to be compared with the other voters' clocks.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalClockCheck<'a, T> {
@@ -111,6 +122,14 @@ mod tests {
             is_fit_to_lead: true,
             sent_at: AT(sent_ms),
             received_at: AT(sent_ms + 200),
+        }
+    }
+
+    #[test]
+    fn round_trip_is_not_mistaken_for_an_offset() {
+        for (local_ms, offset_ms) in [(50_000, 0), (50_200, 0), (49_000, 1_000), (60_200, -10_000)]
+        {
+            assert_eq!(sample(0, 50_000).proven_offset_ms(local_ms), offset_ms, "{local_ms}");
         }
     }
 

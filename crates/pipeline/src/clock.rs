@@ -48,9 +48,18 @@ pub struct WallClockSample {
     start_unix_ms: u64,
 }
 
+impl WallClockSample {
+    /// Returns the reading of a clock that is `ahead_ms` milliseconds ahead of this one.
+    #[must_use]
+    pub const fn shifted_by(self, ahead_ms: i64) -> Self {
+        Self { start_unix_ms: self.start_unix_ms.saturating_add_signed(ahead_ms) }
+    }
+}
+
 /// The clock for block timestamps: the last verified wall-clock reading plus the monotonic time
 /// since. A wall-clock jump therefore does not affect the chain's time until it has been compared
-/// with the other members' clocks.
+/// with the other members' clocks. A follower adopts its leader's time, so that its forecasts match
+/// the leader's blocks.
 #[derive(Clone, Debug)]
 pub struct BlockTimestampClock {
     monotonic: MonotonicClock,

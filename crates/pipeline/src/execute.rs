@@ -17,7 +17,9 @@ use crate::{
     clock::{Stopwatch, measure_run_time},
     prefetch::TrialRunner,
 };
-use blockraft_execution::{BlockExecutionInput, CodeCache, ExecutionError, ExecutionOptions};
+use blockraft_execution::{
+    BlockExecutionInput, CodeCache, ExecutionError, ExecutionOptions, TxTimeoutWatchdog,
+};
 use blockraft_primitives::limits::CODE_CACHE_BYTES_MAX;
 use blockraft_scheduler::ExecutionTime;
 use blockraft_storage::budgeted_cache_bytes;
@@ -34,6 +36,8 @@ pub struct BlockExecutor {
     pub code_cache: CodeCache,
     /// Prefetches the slots of calls; `None` if the blocks run on a state in memory.
     pub(crate) trials: Option<TrialRunner>,
+    /// Aborts transactions that run for too long in a share of another member's block.
+    share_watchdog: TxTimeoutWatchdog,
     /// Set once this member can reach the others.
     distributor: OnceLock<ExecutionDistributor>,
 }
@@ -46,10 +50,10 @@ impl fmt::Debug for BlockExecutor {
 
 impl BlockExecutor {
     /// Creates the executor of blocks that run on the chain's stored state.
-    pub(crate) fn new(chain: Arc<ReplicatedChain>) -> Self {
+    pub(crate) fn new(chain: Arc<ReplicatedChain>, share_watchdog: TxTimeoutWatchdog) -> Self {
         let code_cache = CodeCache::new(budgeted_cache_bytes(CODE_CACHE_BYTES_MAX));
         let trials = Some(TrialRunner::new(chain.store.clone(), code_cache.clone()));
-        Self { chain, code_cache, trials, distributor: OnceLock::new() }
+        Self { chain, code_cache, trials, share_watchdog, distributor: OnceLock::new() }
     }
 
     /// Returns an executor with the same threads and cache, for blocks on a state in memory. Its
@@ -59,6 +63,7 @@ impl BlockExecutor {
             chain: self.chain.clone(),
             code_cache: self.code_cache.clone(),
             trials: None,
+            share_watchdog: self.share_watchdog.clone(),
             distributor: distributor.into(),
         }
     }

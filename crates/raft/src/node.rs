@@ -1,5 +1,6 @@
 //! The crate's entry point: one member's Raft instance.
 
+mod append_check;
 mod failover;
 mod health;
 mod leadership_transfer;

@@ -16,7 +16,8 @@ use crate::{
     AppliedEntryResult, BlockBuildId, BlockBuildRequest, BlockProposal, BlockProposer, ChainView,
     ClockReading, LeaderCommand, LeaderStateMachine, LocalBlockOptions, NextBlockOptions,
     ParentBlockRef, ProposalFailure, TestOverrides, TxBatchProposalId, TxSubmissionId,
-    UnappliedBlock, base_fee_history::with_base_fee_recovery, chain_view::applied_index_or_zero,
+    UnappliedBlock, base_fee_history::with_base_fee_recovery,
+    chain_time_recovery::ChainTimeRecovery, chain_view::applied_index_or_zero,
     next_block_options::next_base_fee,
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
@@ -62,6 +63,7 @@ pub struct BlockProducer<C> {
     pending_submissions: BTreeMap<TxSubmissionId, (C, PrecheckedTxBatch)>,
     next_submission_id: TxSubmissionId,
     expiry_tracker: PoolExpiryTracker,
+    time_recovery: ChainTimeRecovery,
 }
 
 /// The chain as it was last reported to the [`LeaderStateMachine`].
@@ -117,6 +119,7 @@ impl<C> BlockProducer<C> {
             pending_submissions: BTreeMap::new(),
             next_submission_id: 0,
             expiry_tracker: PoolExpiryTracker::default(),
+            time_recovery: ChainTimeRecovery::default(),
         }
     }
 
@@ -136,6 +139,14 @@ impl<C> BlockProducer<C> {
     /// Returns the number of blocks that are proposed and not applied.
     pub fn proposed_block_count(&self) -> usize {
         self.proposed_blocks.len()
+    }
+
+    /// Returns whether this member leads, and builds fewer blocks because wrong clocks have put the
+    /// chain's time ahead.
+    pub fn is_waiting_for_clock(&self) -> bool {
+        self.time_recovery.is_active()
+            && self.reported_chain.timing.is_some()
+            && self.leading_term().is_some()
     }
 
     /// Removes the unproposed transaction batches whose submitters have timed out, and returns
@@ -394,6 +405,7 @@ impl<C> BlockProducer<C> {
         let overrides = TestOverrides::read_locked(cx.chain);
         let head = parent_ref_of(overrides.head());
         let timing = self.block_timing(cx.chain, &overrides);
+        let timing = self.time_recovery.adjust_timing(cx.chain, &overrides, cx.now, timing);
         let mut timing = with_base_fee_recovery(cx.chain, &overrides, timing);
         let needs_hardfork_block = self.hardfork_timestamp > Some(head.timestamp);
         let mut requested_block_count = overrides.blocks_to_mine().max(needs_hardfork_block.into());

@@ -45,6 +45,7 @@ mod block_audit;
 mod block_entry_validation;
 mod block_planning;
 mod block_producer;
+mod chain_time_recovery;
 mod chain_view;
 mod development_commands;
 mod engine_api_payloads;

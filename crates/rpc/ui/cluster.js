@@ -74,8 +74,11 @@ export function summary(frame) {
   const pause = members.find(({ node }) => node?.miningPause && !node.syncing)?.node.miningPause;
   if (pause) return state("degraded", "Timed blocks are paused.", pause.reason);
   const leads = `Node ${leader} is the leader.`;
-  const tolerance = spare ? `Writes survive ${plural(spare, "failure")}.` : "One more failure stops writes.";
+  const full = members.filter((member) => member.node?.lacksDiskSpace);
+  const survivable = spare - full.filter((member) => member.voter).length;
+  const tolerance = survivable > 0 ? `Writes survive ${plural(survivable, "failure")}.` : "One more failure stops writes.";
   if (silent.length) return state("degraded", `${subject(silent)} unreachable.`, `${tolerance} ${leads}`);
+  if (full.length) return state("degraded", `${subject(full.map((member) => member.id))} short of disk space.`, `${tolerance} ${leads}`);
   const behind = members.filter((member) => member.lag > LAG_NEAR || transferOf(members, member.id)).map((member) => member.id);
   if (behind.length) return state("degraded", `${subject(behind)} catching up.`, leads);
   if (follow) return state(follow.upstreamUp ? "healthy" : "failing", followSentence(follow), leads);

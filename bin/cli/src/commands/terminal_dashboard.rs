@@ -341,6 +341,15 @@ mod tests {
     }
 
     #[test]
+    fn voter_with_a_full_disk_adds_no_fault_tolerance() {
+        let mut report = sample_dashboard(&[], Some(2)).report;
+        report.members[0].node.as_mut().unwrap().status.cluster.lacks_disk_space = true;
+        let summary = health_summary::HealthSummary::from_report(&report);
+        assert_eq!(summary.headline, "Node 1 is short of disk space.");
+        assert_eq!(summary.detail, "One more failure stops writes. Node 2 is the leader.");
+    }
+
+    #[test]
     fn top_summary_describes_cluster_health() {
         use health_summary::HealthLevel::{Degraded, Failing, Healthy};
         for (unreachable_ids, leader, health, expected) in [

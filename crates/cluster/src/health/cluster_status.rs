@@ -113,6 +113,10 @@ impl ClusterStatusTask {
     /// Returns this member's warnings as one text.
     fn warning(&self, status: &ClusterStatus) -> Option<String> {
         let mut warnings = Vec::from_iter(self.monitor.chain.audit.warning());
+        if status.lacks_disk_space {
+            let reason = WriteStop::new(WriteStopCause::DiskFull, status.node_id).reason;
+            warnings.push(format!("do not count on this node for a majority, because {reason}"));
+        }
         if self.bootstraps_without_peers {
             warnings.extend(bootstrap_warning(status));
         }
@@ -134,6 +138,7 @@ impl ClusterStatusTask {
         let fault = faults.first_message().or_else(stall).or_else(|| missing_vote_fault(raft));
         status.fault = fault.or(status.fault);
         status.follow = self.follow_status();
+        status.lacks_disk_space = self.monitor.lock_table().local_impediments.lacks_disk_space;
         status.warning = self.warning(&status);
         status.mining_pause = MiningPause::from_state(&chain.store.development_state());
         let awaits_upstream = kind.expects_upstream_blocks(chain.store.settings().logged_kind());

@@ -24,7 +24,7 @@ use blockraft_pipeline::{
     clock::{BlockTimestampClock, WallClockSample},
     observe::ReadinessFault,
     peers::wire_messages,
-    propose::ProducerFitness,
+    propose::{ProducerFitness, ProducerStall},
 };
 use blockraft_primitives::{
     LOG_ENTRY_VERSION_MAX, NodeId, ReplicatedBlockSource, limits::LEADER_FREE_DISK_BYTES_MIN,
@@ -109,7 +109,7 @@ pub struct LeaderFitness {
 impl LeaderFitness {
     /// Creates the checks, which begin with [`Self::run`].
     pub fn new(persistence: Arc<PersistenceService>, monitor: Arc<PeerMonitor>) -> Self {
-        let clock = BlockTimestampClock::start();
+        let clock = monitor.clock.clone();
         let unfit_reason = watch::Sender::new(None);
         Self { persistence, monitor, clock, unfit_reason, build_failures: Mutex::default() }
     }
@@ -184,10 +184,12 @@ impl LeaderFitness {
             .excess_skew_ms(previous_skew_ms)
             .map(|ahead_ms| UnfitToLeadReason::ClockSkew { ahead_ms });
         let fault = || faults.first_forbidding_leadership().map(UnfitToLeadReason::Fault);
-        let unfit_reason = wrong_clock.or_else(fault).or_else(|| self.check_disk_space());
+        let full_disk = self.check_disk_space();
+        let lacks_disk_space = full_disk.is_some();
+        let unfit_reason = wrong_clock.or_else(fault).or(full_disk);
         let unfit_reason = unfit_reason.or_else(|| self.check_block_source());
         let unfit_reason = unfit_reason.or_else(|| self.check_hardfork_order());
-        self.publish_impediments(unfit_reason.as_ref(), is_datadir_missing);
+        self.publish_impediments(unfit_reason.as_ref(), is_datadir_missing, lacks_disk_space);
 
         let is_fit = unfit_reason.is_none();
         metrics::gauge!("blockraft_leader_fit").set(f64::from(u8::from(is_fit)));
@@ -209,7 +211,12 @@ impl LeaderFitness {
     }
 
     /// Records in the peer table which parts of a write this member cannot perform.
-    fn publish_impediments(&self, unfit: Option<&UnfitToLeadReason>, is_datadir_missing: bool) {
+    fn publish_impediments(
+        &self,
+        unfit: Option<&UnfitToLeadReason>,
+        is_datadir_missing: bool,
+        lacks_disk_space: bool,
+    ) {
         let unfit = unfit.map(UnfitToLeadReason::cause);
         let stall = self.monitor.raft.borrow().stalled_worker;
         let logging = match (stall, unfit) {
@@ -218,14 +225,21 @@ impl LeaderFitness {
             (Some(StalledRaftWorker::LogWriter), _) => Some(WriteStopCause::DiskStalled),
             _ => None,
         };
-        let leading = logging.or(unfit).or_else(|| stall.map(|_| WriteStopCause::DiskStalled));
+        let is_stalled =
+            stall.is_some() || self.monitor.faults.contains(ReadinessFault::LeaderStalled);
+        let leading = logging.or(unfit).or(is_stalled.then_some(WriteStopCause::DiskStalled));
 
         let head = self.monitor.chain.store.head().hash();
         let failed_after_command =
             self.build_failures.lock().persistent_after_command(head, Instant::now());
         let fails_to_build = failed_after_command.is_some();
-        self.monitor.lock_table().local_impediments =
-            WriteImpediments { leading, logging, fails_to_build, failed_after_command };
+        self.monitor.lock_table().local_impediments = WriteImpediments {
+            leading,
+            logging,
+            lacks_disk_space,
+            fails_to_build,
+            failed_after_command,
+        };
     }
 
     fn local_stop(&self, cause: WriteStopCause) -> WriteStop {
@@ -278,6 +292,7 @@ impl LeaderFitness {
             can_unwind: self.monitor.can_unwind(),
             impediments,
             readiness,
+            block_clock_ms: Some(self.clock.now().unix_ms),
             founding: self.monitor.founding.get(),
         };
         let is_fit = self.unfit_reason.borrow().is_none();
@@ -288,7 +303,7 @@ impl LeaderFitness {
     }
 
     /// Checks a reading of this member's clock against the voters that were probed at `since` or
-    /// later. A correct reading becomes the base of block timestamps.
+    /// later. Unless another member leads, the cluster's time becomes the base of block timestamps.
     fn check_clock(
         &self,
         raft: &RaftStatus,
@@ -301,8 +316,13 @@ impl LeaderFitness {
             metrics::gauge!("blockraft_clock_difference_seconds").set(ahead_ms as f64 / 1000.0);
         }
         let verdict = self.compare_clocks(raft, since, reading, PeerClockSamples::evaluate_skew);
-        if verdict == ClockSkewVerdict::WithinTolerance {
-            self.clock.adopt_reading(reading);
+        match verdict {
+            _ if raft.leader.is_some_and(|leader| leader != raft.id) => {}
+            ClockSkewVerdict::WithinTolerance => self.clock.adopt_reading(reading),
+            ClockSkewVerdict::Skewed { ahead_ms } => {
+                self.clock.adopt_reading(reading.shifted_by(-ahead_ms));
+            }
+            ClockSkewVerdict::Unknown => {}
         }
         verdict
     }
@@ -381,10 +401,10 @@ impl LeaderFitness {
         if self.persistence.is_disk_full() {
             return Some(UnfitToLeadReason::DiskFull);
         }
-        let was_fit = self.unfit_reason.borrow().is_none();
+        let was_full = self.monitor.lock_table().local_impediments.lacks_disk_space;
         // Hysteresis keeps the verdict from flapping.
         let needed =
-            if was_fit { LEADER_FREE_DISK_BYTES_MIN } else { 2 * LEADER_FREE_DISK_BYTES_MIN };
+            if was_full { 2 * LEADER_FREE_DISK_BYTES_MIN } else { LEADER_FREE_DISK_BYTES_MIN };
         match self.monitor.chain.store.disk_space() {
             Ok(space) => (space.free_bytes < needed)
                 .then_some(UnfitToLeadReason::LowDiskSpace { free_bytes: space.free_bytes }),
@@ -420,12 +440,18 @@ impl ProducerFitness for LeaderFitness {
         self.monitor.lock_table().best_successor(&raft)
     }
 
-    fn set_stalled(&self, is_stalled: bool) {
+    fn set_stall(&self, stall: Option<ProducerStall>) {
         let message = "it hangs in a block or a batch of transactions that it began as leader: check \
              its disk and its memory, or restart it";
-        self.monitor
-            .faults
-            .set(ReadinessFault::ProducerStalled, is_stalled.then(|| message.into()));
+        // Setting the new fault first leaves no moment in which this member is ready.
+        let mut faults = [
+            (ReadinessFault::LeaderStalled, stall == Some(ProducerStall::Leading)),
+            (ReadinessFault::ProducerStalled, stall == Some(ProducerStall::Deposed)),
+        ];
+        faults.sort_by_key(|(_, is_active)| !is_active);
+        for (fault, is_active) in faults {
+            self.monitor.faults.set(fault, is_active.then(|| message.to_owned()));
+        }
     }
 
     fn record_build_success(&self) {

@@ -11,18 +11,19 @@ use super::{
     supported_features::ReleaseCapabilities,
     sync_state::{LEADER_RESPONSE_TTL, LeaderProgressResponse, MemberSyncProgress},
 };
-use blockraft_api::ChainFollowStatus;
+use blockraft_api::{ChainFollowStatus, WriteStopCause};
 use blockraft_membership::{ChainDivergenceDetector, PeerClockSample};
 use blockraft_pipeline::{
     chain::ReplicatedChain,
+    clock::BlockTimestampClock,
     observe::{ActiveReadinessFaults, ReadinessFault},
     peers::{PeerClient, PeerRequestError},
 };
 use blockraft_primitives::{MemberChainKind, NodeId, node_number_from_raft_id};
-use blockraft_raft::RaftStatus;
+use blockraft_raft::{LeadershipTransferError, RaftStatus};
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{
     sync::watch,
     time::{Instant, MissedTickBehavior, sleep_until, timeout},
@@ -48,6 +49,9 @@ pub struct PeerMonitor {
     /// Raft's status. When both are held, the peer table is locked before this is borrowed.
     pub(crate) raft: watch::Receiver<RaftStatus>,
     pub(crate) faults: ActiveReadinessFaults,
+    /// The clock for block timestamps and forecasts. While another member leads, it has that
+    /// member's time.
+    pub clock: BlockTimestampClock,
     table: Mutex<PeerTable>,
     /// The start time of the last completed round of probes.
     pub(crate) last_round_started_at: watch::Sender<Instant>,
@@ -85,6 +89,7 @@ impl PeerMonitor {
             peers,
             raft,
             faults,
+            clock: BlockTimestampClock::start(),
             table: Mutex::default(),
             last_round_started_at,
             leader_polls: watch::Sender::default(),
@@ -107,6 +112,14 @@ impl PeerMonitor {
     /// Records the status of following an upstream chain. Called on the leader.
     pub fn set_follow_status(&self, status: ChainFollowStatus) {
         self.lock_table().follow_status = Some(status);
+    }
+
+    /// Transfers leadership to a voter that is fit to lead, or else to any. Returns the new leader.
+    pub async fn transfer_leadership(&self) -> Result<NodeId, LeadershipTransferError> {
+        let others = other_member_ids(&self.raft.borrow());
+        let fit: BTreeSet<NodeId> =
+            others.into_iter().filter(|id| self.lock_table().is_fit_to_lead(*id)).collect();
+        self.peers.raft.transfer_leadership_preferring(None, |id| fit.contains(&id)).await
     }
 
     /// Locks the peer table.
@@ -272,7 +285,9 @@ impl PeerMonitor {
             is_for_readiness: true,
             ..HealthProbe::for_chain_point(&query.local_head_at_index)
         };
-        let (_, details) = self.probe(leader, probe).await.ok()?;
+        let (condition, details) = self.probe(leader, probe).await.ok()?;
+        // This precedes the comparison, which can make this member ready.
+        self.adopt_leader_clock(condition, &details, requested_at);
         details.leads.then(|| {
             self.update_table(|table| {
                 self.compare_peer_chain(
@@ -285,6 +300,28 @@ impl PeerMonitor {
                 table.follow_status = details.follow;
             })
         })
+    }
+
+    /// Sets this member's clock for forecasts by the leader's response to a probe.
+    fn adopt_leader_clock(
+        &self,
+        condition: PeerClockAndLeaderFitness,
+        details: &HealthProbeDetails,
+        sent_at: Instant,
+    ) {
+        if details.impediments.leading == Some(WriteStopCause::ClockSkew) || !details.leads {
+            return;
+        }
+
+        let sample = PeerClockSample {
+            unix_ms: details.block_clock_ms.unwrap_or(condition.unix_ms),
+            is_fit_to_lead: condition.is_fit,
+            sent_at,
+            received_at: Instant::now(),
+        };
+        let reading = self.clock.read_wall_clock();
+        let offset_ms = sample.proven_offset_ms(self.clock.unix_ms(reading));
+        self.clock.adopt_reading(reading.shifted_by(offset_ms));
     }
 
     /// Modifies the peer table, and publishes the resulting set of excluded peers and faults before

@@ -134,18 +134,19 @@ impl PeerTable {
             .map(unsupported_release::unsupported_release_message)
     }
 
+    /// Returns whether a peer was fit to lead at its last probe.
+    pub(crate) fn is_fit_to_lead(&self, id: NodeId) -> bool {
+        // A member whose Raft worker is stalled reports only an impediment.
+        let has_impediment =
+            self.rows.get(&id).is_some_and(|row| row.impediments.leading.is_some());
+        self.clocks.is_peer_fit_to_lead(id) && !has_impediment && !self.excluded.contains_key(&id)
+    }
+
     /// Returns the voter with the longest replicated log among those fit to lead. Of equal ones it
     /// returns the next id after this member's, so that repeated transfers reach every voter.
     pub(crate) fn best_successor(&self, raft: &RaftStatus) -> Option<NodeId> {
-        let is_fit = |id| {
-            // A member whose Raft worker is stalled reports only an impediment.
-            let has_impediment =
-                self.rows.get(&id).is_some_and(|row| row.impediments.leading.is_some());
-            self.clocks.is_peer_fit_to_lead(id)
-                && !has_impediment
-                && !self.excluded.contains_key(&id)
-        };
-        let fit = raft.members.iter().filter(|member| member.is_voter && is_fit(member.id));
+        let voters = raft.members.iter().filter(|member| member.is_voter);
+        let fit = voters.filter(|member| self.is_fit_to_lead(member.id));
         fit.max_by_key(|member| (member.matched_index, raft.id.wrapping_sub(member.id)))
             .map(|member| member.id)
     }

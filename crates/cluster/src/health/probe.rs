@@ -96,6 +96,9 @@ pub(crate) struct HealthProbeDetails {
     /// The report that [`HealthProbe::wants_readiness`] requests; `None` before release 0.8.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) readiness: Option<ReadinessReport>,
+    /// The member's clock for block timestamps, in Unix milliseconds; `None` in release 0.8.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) block_clock_ms: Option<u64>,
     /// The restore or recovery that has founded the cluster, if the member knows of one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) founding: Option<ClusterFounding>,
@@ -212,6 +215,7 @@ mod tests {
             follow: None,
             impediments: WriteImpediments::default(),
             readiness: None,
+            block_clock_ms: None,
             founding: None,
         };
         let mut detailed = MemberHealthResponse { condition: CONDITION, details: Some(details) };

@@ -11,6 +11,10 @@ pub(crate) struct WriteImpediments {
     pub(crate) leading: Option<WriteStopCause>,
     /// Why the member cannot store log entries durably.
     pub(crate) logging: Option<WriteStopCause>,
+    /// Whether the member's disk is full or nearly so. Release 0.8.0 shows that only in `leading`,
+    /// where another cause can hide it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) lacks_disk_space: bool,
     /// Whether the member keeps failing to build a block that no other member has built either.
     pub(crate) fails_to_build: bool,
     /// The log index of the last test method before the failed build. Release 0.6.0 omits it.
@@ -19,6 +23,16 @@ pub(crate) struct WriteImpediments {
 }
 
 impl WriteImpediments {
+    /// Returns why the member must not count for a majority: it cannot append to its log, or soon
+    /// will not.
+    pub(crate) fn appending(&self) -> Option<WriteStopCause> {
+        match self.leading {
+            _ if self.lacks_disk_space => Some(WriteStopCause::DiskFull),
+            Some(WriteStopCause::DiskFull | WriteStopCause::DiskStalled) => self.leading,
+            _ => self.logging,
+        }
+    }
+
     /// Returns whether the member has no impediment.
     pub(super) fn is_empty(&self) -> bool {
         *self == Self::default()

@@ -4,6 +4,7 @@
 use crate::health::{
     peer_monitor::PeerMonitor,
     probe::{HealthProbe, ReadinessReport},
+    write_impediments::WriteImpediments,
 };
 use blockraft_api::ClusterStatus;
 use blockraft_primitives::{NodeId, node_number_from_raft_id};
@@ -16,8 +17,16 @@ use tokio::time::Instant;
 /// milliseconds. It probes the leader twice a second.
 const UNREACHED_LEADER_MS_MIN: u64 = 3_000;
 
-/// The members that have responded to a probe, each with its report unless its release has none.
-pub(super) type ProbeResponses = BTreeMap<NodeId, Option<ReadinessReport>>;
+/// The responses of the members that have responded to a probe.
+pub(super) type ProbeResponses = BTreeMap<NodeId, MemberProbeResponse>;
+
+/// The parts of a probe's response on which membership commands depend.
+#[derive(Clone, Debug, Default)]
+pub(super) struct MemberProbeResponse {
+    /// The member's readiness; `None` if its release does not report it.
+    pub(super) readiness: Option<ReadinessReport>,
+    pub(super) impediments: WriteImpediments,
+}
 
 /// Probes members, and returns their responses.
 pub(super) async fn probe_members(monitor: &PeerMonitor, ids: Vec<NodeId>) -> ProbeResponses {
@@ -25,7 +34,10 @@ pub(super) async fn probe_members(monitor: &PeerMonitor, ids: Vec<NodeId>) -> Pr
         HealthProbe { wants_readiness: true, is_for_readiness: true, ..HealthProbe::default() };
     let probes = ids.into_iter().map(|id| async move {
         let (_, details) = monitor.probe(id, probe).await.ok()?;
-        Some((id, details.readiness))
+        Some((
+            id,
+            MemberProbeResponse { readiness: details.readiness, impediments: details.impediments },
+        ))
     });
     join_all(probes).await.into_iter().flatten().collect()
 }
@@ -55,10 +67,10 @@ pub(super) async fn add_readiness(
 
 /// Returns why another member is not ready; `None` if its release does not report that.
 fn unready_reasons(responses: &ProbeResponses, id: NodeId) -> Option<Vec<String>> {
-    let Some(report) = responses.get(&id) else {
+    let Some(response) = responses.get(&id) else {
         return Some(vec!["it does not respond".to_owned()]);
     };
-    let report = report.as_ref()?;
+    let report = response.readiness.as_ref()?;
 
     let mut reasons = report.unready_reasons.clone();
     if !reasons.is_empty()
@@ -88,7 +100,9 @@ mod tests {
             (Some(Some(report(&["full"], Some(9_000)))), Some("it cannot dial the leader; full")),
             (Some(Some(report(&["full"], None))), Some("it cannot dial the leader; full")),
         ] {
-            let responses = response.into_iter().map(|report| (2, report)).collect();
+            let response =
+                response.map(|readiness| MemberProbeResponse { readiness, ..Default::default() });
+            let responses = response.into_iter().map(|response| (2, response)).collect();
             let reasons = unready_reasons(&responses, 2).map(|reasons| reasons.join("; "));
             assert_eq!(reasons.as_deref(), expected);
         }

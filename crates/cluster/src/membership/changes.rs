@@ -3,25 +3,22 @@
 //! numbers ([`node_number_from_raft_id`]); while a machine that lost its log catches up, two Raft
 //! ids have its number.
 
-use super::change_probes::{ProbeResponses, add_readiness, probe_members};
+mod validation;
+
+use super::change_probes::{MemberProbeResponse, add_readiness, probe_members};
 use crate::health::{
     cluster_status::{cluster_status_from_raft, members_not_dialled},
     peer_monitor::PeerMonitor,
+    write_impediments::WriteImpediments,
 };
 use blockraft_api::ClusterStatus;
 use blockraft_pipeline::peers::{
     JsonPeerRequest, LeaderRequest, LeaderRequestError, PeerClient, PeerMessageKind, wire_messages,
 };
-use blockraft_primitives::{
-    NodeId,
-    limits::{
-        LEARNER_PROMOTION_LAG_ENTRIES_MAX, LEARNER_PROMOTION_WAIT_MS_MAX, NO_LEADER_TIMEOUT_MS,
-    },
-    node_number_from_raft_id,
-};
+use blockraft_primitives::{NodeId, limits::NO_LEADER_TIMEOUT_MS, node_number_from_raft_id};
 use blockraft_raft::{
-    LeadershipTransferError, MemberAddresses, MembershipChangeError, PeerHandlerError,
-    RaftMemberStatus, RaftNode, RaftStatus, all_members_in_log,
+    LeadershipTransferError, MemberAddresses, MembershipChangeError, PeerHandlerError, RaftNode,
+    RaftStatus, all_members_in_log,
 };
 use blockraft_storage::Store;
 use bytes::Bytes;
@@ -30,6 +27,10 @@ use std::{collections::BTreeSet, time::Duration};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
+};
+use validation::{
+    MemberChecks, MembershipCommandRefusal, PROMOTION_WAIT_MAX, current_incarnation,
+    members_to_probe, members_with_number, validate_command,
 };
 
 /// An operator's command to list or change the cluster's members.
@@ -76,13 +77,22 @@ pub enum MembershipCommandResponse {
     NotLeader,
 }
 
+impl MembershipCommandResponse {
+    /// Returns the refusal for a transfer to node `requested` that has made another the leader.
+    fn other_leader(requested: u64, leader: u64) -> Self {
+        Self::Refused(format!(
+            "node {requested} has not won the election, and node {leader} leads instead: check \
+             that node {requested} can dial the other members, and try again"
+        ))
+    }
+}
+
 /// How long a membership or settings change may take to be committed.
 pub(crate) const CHANGE_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long adding a member waits for a moved cluster to record its addresses.
 const RELOCATION_WAIT_MAX: Duration = Duration::from_secs(4);
-/// How long removing a voter waits for a majority of the others to respond.
-const REMOVAL_WAIT_MAX: Duration = Duration::from_secs(1);
-const PROMOTION_WAIT_MAX: Duration = Duration::from_millis(LEARNER_PROMOTION_WAIT_MS_MAX);
+/// How long a command waits for its trial entry before it first checks the members.
+const TRIAL_ENTRY_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The interval between the checks of a command that waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -118,6 +128,13 @@ pub async fn execute_membership_command(
         .request_from_leader(command, || execute_as_leader(monitor, own_status, command), deadline)
         .await
     {
+        // A leader of release 0.8.0 reports success whichever member has taken over.
+        Ok(MembershipCommandResponse::Done(cluster)) => match (command, cluster.leader) {
+            (MembershipCommand::MoveLeader { to: Some(id) }, Some(leader)) if leader != *id => {
+                MembershipCommandResponse::other_leader(*id, leader)
+            }
+            _ => MembershipCommandResponse::Done(cluster),
+        },
         Ok(response) => response,
         Err(LeaderRequestError::NoLeader) => MembershipCommandResponse::NotLeader,
         Err(error) => MembershipCommandResponse::Refused(format!(
@@ -164,7 +181,7 @@ async fn execute_as_leader(
         }
         return MembershipCommandResponse::Refused(reason.to_string());
     }
-    match timeout(CHANGE_COMMIT_TIMEOUT, apply_membership_change(raft, command, &status)).await {
+    match timeout(CHANGE_COMMIT_TIMEOUT, apply_membership_change(monitor, command, &status)).await {
         Ok(Ok(())) => {
             if *command != MembershipCommand::List {
                 tracing::info!(?command, "applied an operator's membership command");
@@ -181,6 +198,13 @@ async fn execute_as_leader(
             MembershipCommandResponse::Done(Box::new(cluster))
         }
         Ok(Err(response)) => response,
+        Err(_) if matches!(command, MembershipCommand::MoveLeader { .. }) => {
+            MembershipCommandResponse::Refused(format!(
+                "no other member took over leadership within {} s: check the current leader with \
+                 `blockraft member list`, and try again",
+                CHANGE_COMMIT_TIMEOUT.as_secs()
+            ))
+        }
         Err(_) => MembershipCommandResponse::Refused(format!(
             "the membership change was not committed within {} s, but may still take effect: check \
              `blockraft member list` before retrying",
@@ -196,13 +220,26 @@ async fn check_command(
     command: &MembershipCommand,
 ) -> (RaftStatus, Result<(), MembershipCommandRefusal>) {
     let started_at = Instant::now();
+    let raft = &monitor.peers.raft;
+    let depends_on_writes =
+        !matches!(command, MembershipCommand::List | MembershipCommand::Add { .. })
+            && !is_in_effect(command, &monitor.raft.borrow());
+    let trial_index = if depends_on_writes {
+        Some(raft.append_trial_entry(TRIAL_ENTRY_WAIT_MAX).await)
+    } else {
+        None
+    };
+
     loop {
         let ids = members_to_probe(command, &monitor.raft.borrow());
         let age = started_at.elapsed();
-        let responses = probe_members(monitor, ids).await;
+        let mut responses = probe_members(monitor, ids).await;
+        responses.insert(monitor.peers.local_id(), local_response(monitor));
+        let appended = trial_index.map(|index| raft.members_with_entry(index)).unwrap_or_default();
 
         let status = monitor.raft.borrow().clone();
-        let verdict = validate_command(command, &status, &responses, age);
+        let verdict =
+            validate_command(command, &status, &MemberChecks { responses, age, appended });
         let may_wait =
             verdict.as_ref().is_err_and(|reason| started_at.elapsed() < reason.wait_max(command));
         if !may_wait || !status.is_leader() {
@@ -212,21 +249,12 @@ async fn check_command(
     }
 }
 
-/// Returns the other members on whose responses a command depends.
-fn members_to_probe(command: &MembershipCommand, status: &RaftStatus) -> Vec<NodeId> {
-    let is_needed = |member: &&RaftMemberStatus| match *command {
-        MembershipCommand::Promote { id } => {
-            !member.is_voter && node_number_from_raft_id(member.id) == id
-        }
-        MembershipCommand::Remove { id } => {
-            member.is_voter
-                && node_number_from_raft_id(member.id) != id
-                && members_with_number(status, id).any(|removed| removed.is_voter)
-        }
-        _ => false,
-    };
-    let needed = status.members.iter().filter(is_needed).map(|member| member.id);
-    needed.filter(|id| *id != status.id).collect()
+/// Returns the leader's own response. It counts while it can still append, because a leader that is
+/// short of space has no successor, and may need a new voter to become one.
+fn local_response(monitor: &PeerMonitor) -> MemberProbeResponse {
+    let logging = monitor.lock_table().local_impediments.logging;
+    let impediments = WriteImpediments { logging, ..WriteImpediments::default() };
+    MemberProbeResponse { readiness: None, impediments }
 }
 
 /// Waits until the membership of a moved cluster has its new addresses, and returns whether it has.
@@ -302,10 +330,11 @@ async fn confirm_already_in_effect(
 
 /// Performs a membership change and waits until this node's status reflects it.
 async fn apply_membership_change(
-    raft: &RaftNode,
+    monitor: &PeerMonitor,
     command: &MembershipCommand,
     status: &RaftStatus,
 ) -> Result<(), MembershipCommandResponse> {
+    let raft = &monitor.peers.raft;
     match command {
         MembershipCommand::List => {}
         // The machine may have no log, and so no Raft id, yet. Its number is a placeholder until
@@ -329,17 +358,23 @@ async fn apply_membership_change(
         // Let the next leader remove this node: removing itself would leave the cluster without a
         // leader until an election.
         MembershipCommand::Remove { id } if *id == node_number_from_raft_id(status.id) => {
-            raft.transfer_leadership(None).await?;
+            monitor.transfer_leadership().await?;
             return Err(MembershipCommandResponse::NotLeader);
         }
         MembershipCommand::Remove { id } => {
             raft.remove_members(members_with_number(status, *id).map(|member| member.id).collect())
                 .await?;
         }
-        MembershipCommand::MoveLeader { to } => {
-            let voter = |number| members_with_number(status, number).find(|member| member.is_voter);
-            let to = to.and_then(voter).map(|member| member.id);
-            raft.transfer_leadership(to).await?;
+        MembershipCommand::MoveLeader { to: None } => {
+            monitor.transfer_leadership().await?;
+        }
+        MembershipCommand::MoveLeader { to: Some(id) } => {
+            let voter = members_with_number(status, *id).find(|member| member.is_voter);
+            let leader = raft.transfer_leadership(voter.map(|voter| voter.id)).await?;
+            let leader = node_number_from_raft_id(leader);
+            if leader != *id {
+                return Err(MembershipCommandResponse::other_leader(*id, leader));
+            }
         }
     }
     // Without a sender Raft has stopped, and there is nothing to wait for.
@@ -355,179 +390,6 @@ fn is_reflected_in_status(command: &MembershipCommand, status: &RaftStatus) -> b
         MembershipCommand::Promote { id } => members(id).all(|member| member.is_voter),
         MembershipCommand::Remove { id } => members(id).next().is_none(),
     }
-}
-
-/// Returns the members with this node number: one for each Raft id of the machine.
-fn members_with_number(
-    status: &RaftStatus,
-    number: u64,
-) -> impl Iterator<Item = &RaftMemberStatus> {
-    status.members.iter().filter(move |member| node_number_from_raft_id(member.id) == number)
-}
-
-/// Returns the current one of a machine's Raft ids, preferring one that responds and then the
-/// longest log.
-fn current_incarnation(ids: Vec<&RaftMemberStatus>) -> Option<&RaftMemberStatus> {
-    ids.into_iter().max_by_key(|member| (member.is_responsive, member.matched_index))
-}
-
-/// The reason why the leader refuses a membership command.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-enum MembershipCommandRefusal {
-    #[error("node {0} is not a member")]
-    NotMember(u64),
-    #[error("a node id must be 1 or more")]
-    ZeroId,
-    #[error("node {0} is already a member")]
-    AlreadyMember(u64),
-    #[error("node {0} is already a voter")]
-    AlreadyVoter(u64),
-    #[error("node {0} does not answer: check that it is running and reachable")]
-    Unresponsive(u64),
-    #[error("node {0} is the only voter: add another voter first")]
-    LastVoter(u64),
-    #[error("node {0} is already the leader")]
-    AlreadyLeader(u64),
-    #[error("node {0} is not a voter: promote it first with `blockraft member promote`")]
-    NotVoter(u64),
-    #[error("the address {address} is already used by node {owner}")]
-    AddressInUse { address: String, owner: u64 },
-    #[error("node {id} is still {lag} log entries behind the leader: retry when it has caught up")]
-    Lagging { id: u64, lag: u64 },
-    #[error(
-        "node {id} cannot dial the leader at {leader_address}, so it would never be ready or lead: \
-         open the Raft port of every member to it, and check that it resolves their names"
-    )]
-    CannotDial { id: u64, leader_address: String },
-    #[error(
-        "only {answering} of the {voter_count} remaining voters are reachable, so the cluster \
-         would lose its quorum: start the others first"
-    )]
-    NoQuorum { voter_count: usize, answering: usize },
-}
-
-impl MembershipCommandRefusal {
-    /// Returns how long a command waits for this reason to end.
-    fn wait_max(&self, command: &MembershipCommand) -> Duration {
-        match (self, command) {
-            (Self::NoQuorum { .. }, _) => REMOVAL_WAIT_MAX,
-            (
-                Self::Unresponsive(_) | Self::Lagging { .. } | Self::CannotDial { .. },
-                MembershipCommand::Promote { .. },
-            ) => PROMOTION_WAIT_MAX,
-            _ => Duration::ZERO,
-        }
-    }
-}
-
-/// Validates a membership command on the leader. Refuses one that is meaningless or would leave the
-/// cluster unable to commit. `responses` are those to probes that were sent when the
-/// command had this `age`.
-fn validate_command(
-    command: &MembershipCommand,
-    status: &RaftStatus,
-    responses: &ProbeResponses,
-    age: Duration,
-) -> Result<(), MembershipCommandRefusal> {
-    let members = &status.members;
-    let member = |number: &u64| {
-        let (learners, voters): (Vec<_>, Vec<_>) =
-            members_with_number(status, *number).partition(|member| !member.is_voter);
-        current_incarnation(learners)
-            .or_else(|| current_incarnation(voters))
-            .ok_or(MembershipCommandRefusal::NotMember(*number))
-    };
-    match command {
-        MembershipCommand::List | MembershipCommand::MoveLeader { to: None } => {}
-        MembershipCommand::Add { id, raft_addr, .. } => {
-            refuse_if(*id == 0, MembershipCommandRefusal::ZeroId)?;
-            refuse_if(member(id).is_ok(), MembershipCommandRefusal::AlreadyMember(*id))?;
-            if let Some(other) = members.iter().find(|m| m.addresses.raft_addr == *raft_addr) {
-                return Err(MembershipCommandRefusal::AddressInUse {
-                    address: raft_addr.clone(),
-                    owner: node_number_from_raft_id(other.id),
-                });
-            }
-        }
-        MembershipCommand::Promote { id } => {
-            let member = member(id)?;
-            refuse_if(member.is_voter, MembershipCommandRefusal::AlreadyVoter(*id))?;
-            validate_promotion(member, status, responses, age)?;
-        }
-        MembershipCommand::Remove { id } => {
-            member(id)?;
-            if members_with_number(status, *id).any(|member| member.is_voter) {
-                let is_remaining =
-                    |m: &&RaftMemberStatus| m.is_voter && node_number_from_raft_id(m.id) != *id;
-                let remaining: Vec<_> = members.iter().filter(is_remaining).collect();
-                let answering = remaining
-                    .iter()
-                    .filter(|member| member.is_responsive == Some(true))
-                    .filter(|member| member.id == status.id || responses.contains_key(&member.id))
-                    .count();
-                refuse_if(remaining.is_empty(), MembershipCommandRefusal::LastVoter(*id))?;
-                refuse_if(
-                    2 * answering <= remaining.len(),
-                    MembershipCommandRefusal::NoQuorum { voter_count: remaining.len(), answering },
-                )?;
-            }
-        }
-        MembershipCommand::MoveLeader { to: Some(id) } => {
-            refuse_if(
-                *id == node_number_from_raft_id(status.id),
-                MembershipCommandRefusal::AlreadyLeader(*id),
-            )?;
-            let voter = members_with_number(status, *id).find(|member| member.is_voter);
-            let member = voter.map_or_else(|| member(id), Ok)?;
-            refuse_if(!member.is_voter, MembershipCommandRefusal::NotVoter(*id))?;
-            refuse_if(
-                member.is_responsive != Some(true),
-                MembershipCommandRefusal::Unresponsive(*id),
-            )?;
-        }
-    }
-    Ok(())
-}
-
-/// Checks that a learner has caught up, and has dialled the leader since the command began. Only
-/// the lag of its log is known of a release before 0.8.0.
-fn validate_promotion(
-    learner: &RaftMemberStatus,
-    status: &RaftStatus,
-    responses: &ProbeResponses,
-    age: Duration,
-) -> Result<(), MembershipCommandRefusal> {
-    let id = node_number_from_raft_id(learner.id);
-    let report = responses.get(&learner.id).ok_or(MembershipCommandRefusal::Unresponsive(id))?;
-    // This comes first, because such a node cannot pull the state either.
-    if let Some(report) = report
-        && report.reached_sender_ms_ago.is_none_or(|ms| Duration::from_millis(ms) >= age)
-    {
-        let leader = status.members.iter().find(|member| member.id == status.id);
-        let leader_address =
-            leader.map(|leader| leader.addresses.raft_addr.clone()).unwrap_or_default();
-        return Err(MembershipCommandRefusal::CannotDial { id, leader_address });
-    }
-
-    // A new leader assumes that all members respond, so this one must also have acknowledged
-    // entries.
-    let matched = learner.matched_index.filter(|_| learner.is_responsive == Some(true));
-    let matched = matched.ok_or(MembershipCommandRefusal::Unresponsive(id))?;
-    let mut lag = status.last_log_index.unwrap_or(0).saturating_sub(matched);
-    if let Some(report) = report {
-        lag = lag.max(status.applied_index.unwrap_or(0).saturating_sub(report.applied_index));
-    }
-    refuse_if(
-        lag > LEARNER_PROMOTION_LAG_ENTRIES_MAX,
-        MembershipCommandRefusal::Lagging { id, lag },
-    )
-}
-
-fn refuse_if(
-    condition: bool,
-    refusal: MembershipCommandRefusal,
-) -> Result<(), MembershipCommandRefusal> {
-    if condition { Err(refusal) } else { Ok(()) }
 }
 
 impl From<MembershipChangeError> for MembershipCommandResponse {

@@ -6,8 +6,8 @@ use crate::membership::{
     changes::CHANGE_COMMIT_TIMEOUT, discovery_handshake::PeerAddressAnnouncer,
 };
 use blockraft_membership::{
-    AutomaticMembershipChange, RejoinDecision, decide_rejoin, is_member_unresponsive,
-    next_membership_change,
+    AutomaticMembershipChange, MembershipView, RejoinDecision, decide_rejoin,
+    is_member_unresponsive, next_membership_change,
 };
 use blockraft_pipeline::peers::PeerClient;
 use blockraft_primitives::{NodeId, node_number_from_raft_id};
@@ -64,7 +64,9 @@ impl MembershipReconciler {
     }
 
     async fn reconcile(&mut self, status: &RaftStatus) -> Result<(), MembershipChangeError> {
-        match next_membership_change(&status.membership_view()) {
+        let members = self.members_that_may_vote(status);
+        let view = MembershipView { members: &members, ..status.membership_view() };
+        match next_membership_change(&view) {
             Some(AutomaticMembershipChange::LeaveJointConsensus) => {
                 tracing::info!("completing an interrupted membership change");
                 return wait_for_commit(self.peers.raft.complete_membership_change()).await;
@@ -83,6 +85,15 @@ impl MembershipReconciler {
             self.update_moved_address(member).await?;
         }
         self.readmit_missing_members(status).await
+    }
+
+    /// Returns the members, without the learners that report that they cannot write.
+    fn members_that_may_vote(&self, status: &RaftStatus) -> Vec<RaftMemberStatus> {
+        let table = self.announcer.monitor.lock_table();
+        let can_write =
+            |id| table.rows.get(&id).is_some_and(|row| row.impediments.appending().is_none());
+        let members = status.members.iter();
+        members.filter(|member| member.is_voter || can_write(member.id)).cloned().collect()
     }
 
     /// Looks for a member at the address that it has announced or that `--members` names, unless it

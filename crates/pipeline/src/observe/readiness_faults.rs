@@ -31,6 +31,9 @@ pub enum ReadinessFault {
     Quarantined,
     /// The member has handed over leadership because its producer hangs, and it still does.
     ProducerStalled,
+    /// The member's producer hangs, and no other member has taken over. It keeps leading, so that a
+    /// slow block can complete.
+    LeaderStalled,
     /// The split-brain check, which searches for a second cluster, has not finished.
     SplitBrainCheckPending,
     /// The node has no log yet: it waits for the other initial members, or for a cluster to add it.

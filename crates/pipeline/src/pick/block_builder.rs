@@ -51,10 +51,13 @@ pub struct BlockBuilder {
 impl BlockBuilder {
     /// Creates the builder of a chain, with its executor.
     pub fn new(chain: Arc<ReplicatedChain>) -> Self {
+        let watchdog = TxTimeoutWatchdog::new(TX_EXECUTION_SECONDS_MAX);
+        // Work for another leader must not clear the stall of this member's own build.
+        let share_watchdog = watchdog.with_separate_progress();
         Self {
-            executor: Arc::new(BlockExecutor::new(chain.clone())),
+            executor: Arc::new(BlockExecutor::new(chain.clone(), share_watchdog)),
             chain,
-            watchdog: TxTimeoutWatchdog::new(TX_EXECUTION_SECONDS_MAX),
+            watchdog,
             capacity: Mutex::default(),
             limits: BlockSizeLimits::default(),
         }

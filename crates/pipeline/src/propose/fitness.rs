@@ -6,6 +6,15 @@ use blockraft_replica::BlockBuildRequest;
 use futures::{future::BoxFuture, stream::BoxStream};
 use std::fmt::Debug;
 
+/// The role of a member whose producer or block build hangs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProducerStall {
+    /// The member still leads. It is not ready, but stays fit.
+    Leading,
+    /// The member has lost its leadership. It is neither ready nor fit.
+    Deposed,
+}
+
 /// Decides whether this member is fit to lead. The checks need the other members' health, so a
 /// higher crate implements them.
 pub trait ProducerFitness: Debug + Send + Sync {
@@ -22,8 +31,8 @@ pub trait ProducerFitness: Debug + Send + Sync {
     /// Returns the voter with the longest replicated log among those that are fit.
     fn best_successor(&self) -> Option<NodeId>;
 
-    /// Sets whether this member is unfit, because the work that it began as leader still hangs.
-    fn set_stalled(&self, is_stalled: bool);
+    /// Reports that work which this member began as leader hangs, or with `None` that none does.
+    fn set_stall(&self, stall: Option<ProducerStall>);
 
     /// Records a successful block build.
     fn record_build_success(&self);

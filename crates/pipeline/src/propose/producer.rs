@@ -6,6 +6,7 @@
 
 use super::{
     fitness::ProducerFitness,
+    hand_over::LeadershipHandOver,
     stall_detector::{ProducerProgress, watch_for_stalls},
 };
 use crate::{
@@ -167,6 +168,7 @@ pub struct BlockProducerTask {
     running_build: Option<BlockBuildId>,
     progress: ProducerProgress,
     timer_at: Option<MonotonicMillis>,
+    hand_over: Arc<LeadershipHandOver>,
     leadership_transfer: Option<JoinHandle<()>>,
     /// The outcomes of proposed entries. This task awaits them itself, which spares each a task and
     /// a message.
@@ -187,6 +189,8 @@ impl BlockProducerTask {
         let chain = builder.chain.clone();
         let clock = fitness.block_clock();
         let proposer = node_number_from_raft_id(node_id);
+        let progress = ProducerProgress::new(builder.watchdog.clone());
+        let hand_over = Arc::new(LeadershipHandOver::new(raft.clone(), fitness.clone()));
         Self {
             producer: BlockProducer::new(&*chain, clock.now(), proposer, chain.local_options, kind)
                 .with_distributed_execution(distribution),
@@ -200,8 +204,9 @@ impl BlockProducerTask {
             term: None,
             last_built_block: None,
             running_build: None,
-            progress: ProducerProgress::default(),
+            progress,
             timer_at: None,
+            hand_over,
             leadership_transfer: None,
             proposal_outcomes: FuturesUnordered::new(),
         }
@@ -213,8 +218,12 @@ impl BlockProducerTask {
         mut queue: BlockProducerMessageQueue,
         mut applied_index: watch::Receiver<u64>,
     ) {
-        let stalls =
-            watch_for_stalls(self.progress.clone(), self.raft.clone(), self.fitness.clone());
+        let stalls = watch_for_stalls(
+            self.progress.clone(),
+            self.raft.clone(),
+            self.fitness.clone(),
+            self.hand_over.clone(),
+        );
         self.spawner.spawn_critical("stall detector", stalls);
 
         let mut status = self.raft.status();
@@ -328,6 +337,7 @@ impl BlockProducerTask {
         }
 
         let proposed_count = self.producer.proposed_block_count();
+        let was_waiting_for_clock = self.producer.is_waiting_for_clock();
         for action in self.producer.step(&*self.chain, self.clock.now(), input) {
             match action {
                 BlockProducerAction::AwaitBarrier { term } => self.spawn_barrier(term),
@@ -342,11 +352,14 @@ impl BlockProducerTask {
                 BlockProducerAction::Respond(client, verdicts) => self.respond(client, verdicts),
                 BlockProducerAction::Refuse(client, refusal) => client.respond(Err(refusal)),
                 BlockProducerAction::SetTimer(at) => self.timer_at = Some(at),
-                BlockProducerAction::StepDown { term } => self.transfer_leadership(term),
+                BlockProducerAction::StepDown { .. } => self.transfer_leadership(),
             }
         }
         if self.producer.proposed_block_count() != proposed_count {
             self.record_pipeline_depth(self.producer.proposed_block_count());
+        }
+        if self.producer.is_waiting_for_clock() != was_waiting_for_clock {
+            log_wait_for_clock(!was_waiting_for_clock);
         }
     }
 
@@ -404,29 +417,14 @@ impl BlockProducerTask {
     }
 
     /// Transfers leadership to a member that is fit to lead, if there is one.
-    fn transfer_leadership(&mut self, term: u64) {
-        let is_in_progress =
-            self.leadership_transfer.as_ref().is_some_and(|task| !task.is_finished());
-        let Some(successor) = self.fitness.best_successor() else { return };
-        if is_in_progress {
+    fn transfer_leadership(&mut self) {
+        if self.leadership_transfer.as_ref().is_some_and(|task| !task.is_finished()) {
             return;
         }
 
-        let to = node_number_from_raft_id(successor);
-        tracing::warn!(
-            term,
-            to,
-            "transferring leadership because this node cannot make progress as leader; check it with `blockraft status`"
-        );
-        let raft = self.raft.clone();
-        self.leadership_transfer = Some(self.spawner.tasks.spawn(async move {
-            if let Err(error) = raft.transfer_leadership(Some(successor)).await {
-                tracing::warn!(
-                    %error,
-                    "failed to transfer leadership; check the other members with `blockraft status`"
-                );
-            }
-        }));
+        let hand_over = self.hand_over.clone();
+        let attempt = async move { hand_over.attempt().await };
+        self.leadership_transfer = Some(self.spawner.tasks.spawn(attempt));
     }
 
     fn spawn_barrier(&self, term: u64) {
@@ -485,6 +483,16 @@ impl BlockProducerTask {
                 );
             }
         });
+    }
+}
+
+fn log_wait_for_clock(is_waiting: bool) {
+    if is_waiting {
+        tracing::warn!(
+            "the chain's time is ahead of the leader's clock, so fewer blocks are built until the clock has caught up; check the members' clocks"
+        );
+    } else {
+        tracing::info!("blocks no longer wait for the clock");
     }
 }
 

@@ -4,8 +4,12 @@
 //!
 //! It runs as a task of its own, because the producer reads the state too.
 
-use super::fitness::ProducerFitness;
-use blockraft_primitives::{limits::PRODUCER_STALL_SECONDS_MAX, node_number_from_raft_id};
+use super::{
+    fitness::{ProducerFitness, ProducerStall},
+    hand_over::LeadershipHandOver,
+};
+use blockraft_execution::TxTimeoutWatchdog;
+use blockraft_primitives::limits::PRODUCER_STALL_SECONDS_MAX;
 use blockraft_raft::RaftNode;
 use std::{
     sync::{
@@ -22,22 +26,36 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// one, in seconds.
 const LIMIT_RESET_SECONDS: u64 = 600;
 
-/// Counts the steps of the producer, except while a block build is running. Clones share the count.
-#[derive(Clone, Debug, Default)]
-pub(super) struct ProducerProgress(Arc<AtomicU64>);
+/// Counts the steps of the producer. While a block build is running, only its transactions count.
+/// Clones share the count.
+#[derive(Clone, Debug)]
+pub(super) struct ProducerProgress {
+    steps: Arc<AtomicU64>,
+    /// The watchdog of the block builds, which notices when a transaction begins.
+    watchdog: TxTimeoutWatchdog,
+}
 
 impl ProducerProgress {
+    pub(super) fn new(watchdog: TxTimeoutWatchdog) -> Self {
+        Self { steps: Arc::default(), watchdog }
+    }
+
     pub(super) fn record_step(&self) {
-        self.0.fetch_add(1, Ordering::Relaxed);
+        self.steps.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns a number that rises with any progress.
+    fn step_count(&self) -> u64 {
+        self.steps.load(Ordering::Relaxed) + u64::from(self.watchdog.last_start_tick())
     }
 }
 
-/// Reports each stall of the leader's producer, and transfers leadership. The member is then unfit
-/// until the stall ends. A leader without a successor stays fit, so that a slow block can complete.
+/// Reports each stall of the leader's producer until it ends, and transfers leadership.
 pub(super) async fn watch_for_stalls(
     progress: ProducerProgress,
     raft: RaftNode,
     fitness: Arc<dyn ProducerFitness>,
+    hand_over: Arc<LeadershipHandOver>,
 ) {
     let stall_count = metrics::counter!("blockraft_producer_stalls_total");
     stall_count.increment(0);
@@ -46,26 +64,23 @@ pub(super) async fn watch_for_stalls(
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let is_leader = raft.status().borrow().is_leader();
-        let verdict = detector.check(progress.0.load(Ordering::Relaxed), is_leader);
+        let verdict = detector.check(progress.step_count(), is_leader);
         if verdict == StallVerdict::Began {
             stall_count.increment(1);
             tracing::error!(
-                "this leader has been busy with one block or batch of transactions for {} s; \
+                "this leader has made no progress in a block or a batch of transactions for {} s; \
                  check its disk, its memory and its network",
                 detector.stalled_seconds
             );
         }
 
         if verdict == StallVerdict::None {
-            fitness.set_stalled(false);
-        } else if !is_leader {
-            fitness.set_stalled(true);
-        } else if let Some(successor) = fitness.best_successor() {
-            let to = node_number_from_raft_id(successor);
-            tracing::warn!(to, "transferring leadership because this node makes no progress");
-            if let Err(error) = raft.transfer_leadership(Some(successor)).await {
-                tracing::warn!(%error, "failed to transfer leadership; retrying");
-            }
+            fitness.set_stall(None);
+        } else if is_leader {
+            fitness.set_stall(Some(ProducerStall::Leading));
+            hand_over.attempt().await;
+        } else {
+            fitness.set_stall(Some(ProducerStall::Deposed));
         }
     }
 }

@@ -12,10 +12,20 @@ impl RaftNode {
     /// Transfers leadership to `to`, or to a voter with a current log, and waits until this node
     /// sees another leader. The target must respond to a probe first, because proposals are refused
     /// once the transfer has started. If it does not take over, the cluster elects as it would
-    /// without this call.
+    /// without this call, so the leader that is returned may be another one.
     pub async fn transfer_leadership(
         &self,
         to: Option<NodeId>,
+    ) -> Result<NodeId, LeadershipTransferError> {
+        self.transfer_leadership_preferring(to, |_| true).await
+    }
+
+    /// Transfers leadership like [`Self::transfer_leadership`]. A voter that is not fit to lead is
+    /// chosen only if no other responds.
+    pub async fn transfer_leadership_preferring(
+        &self,
+        to: Option<NodeId>,
+        is_fit: impl Fn(NodeId) -> bool,
     ) -> Result<NodeId, LeadershipTransferError> {
         let mut status = self.status.borrow().clone();
         if !status.is_leader() {
@@ -31,12 +41,12 @@ impl RaftNode {
         // A voter that cannot dial a majority would not be elected. Its report may be outdated, so
         // it remains the last choice.
         let all = self.status.borrow().clone();
-        let can_campaign = |target: NodeId, report: &HealthProbeResponse| {
+        let is_preferred = |target: NodeId, report: &HealthProbeResponse| {
             let others = all.members.iter().filter(|member| member.is_voter && member.id != target);
             let reached = others.filter(|member| !report.unreached.contains(&member.id));
-            forms_majority_with(reached.count(), &all)
+            is_fit(target) && forms_majority_with(reached.count(), &all)
         };
-        match self.choose_successor(&status, |_, _| true, can_campaign).await {
+        match self.choose_successor(&status, |_, _| true, is_preferred).await {
             Some(target) => self.transfer_leadership_to(target).await,
             None => Err(
                 to.map_or(LeadershipTransferError::NoTarget, LeadershipTransferError::Unresponsive)

@@ -1,5 +1,6 @@
 //! One scenario for each [`LogEntryApplyStep`] of the `replica` crate, on the simulated storage.
 
+mod chain_time;
 mod load_leases;
 
 use super::*;

@@ -50,6 +50,23 @@ async fn leader_whose_block_build_hangs_hands_over_and_its_transaction_is_mined(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn hung_leader_without_a_successor_keeps_leading_and_reports_its_stall() {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = [("BLOCKRAFT_DRAIN", "0"), ("BLOCKRAFT_INJECT_HUNG_BUILD", "2")];
+    let mut net = Devnet::start_nodes(1, dir.path(), &["--block-time", "1"], &settings);
+    let client = net.node(1).client();
+
+    let timeout = Duration::from_secs(3 * PRODUCER_STALL_SECONDS_MAX);
+    let status = eventually("writes are reported as stopped", timeout, async || {
+        let status = rpc_call(&client, "blockraft_status", vec![]).await.ok()?;
+        (status["writeStop"]["cause"] == "diskStalled").then_some(status)
+    })
+    .await;
+    assert_eq!(status["leader"], 1);
+    assert!(status["fault"].as_str().unwrap().contains("that it began as leader"), "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn killing_the_leader_under_load_loses_no_transaction() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);

@@ -1,6 +1,8 @@
 //! Provokes every cause that stops writes, looks for it wherever a user would, and applies its
 //! remedy.
 
+mod faulty_members;
+
 use super::harness::{
     Devnet, blockraft_command, compile_preload_library, reserve_ports, run_on_datadir, send_signal,
 };
@@ -210,9 +212,9 @@ struct Subject {
 
 impl Subject {
     fn start_devnet(folder: &Path, library: &Path, flags: &str) -> Self {
-        let port = reserve_ports(4);
+        let port = reserve_ports(6);
         let line =
-            format!("devnet -o json -b 0 --datadir net -p {port} --raft-port {} {flags}", port + 2);
+            format!("devnet -o json -b 0 --datadir net -p {port} --raft-port {} {flags}", port + 3);
         let mut command = blockraft_command(&line.split(' ').collect::<Vec<_>>());
         command.current_dir(folder).env("LD_PRELOAD", library);
         let net = Self::new(NodeProcess::spawn_graceful(&mut command), folder);

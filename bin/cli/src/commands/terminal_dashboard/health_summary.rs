@@ -10,7 +10,7 @@ const AWAITING_ELECTION_MESSAGE: &str = "Reads continue; writes wait for an elec
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HealthLevel {
     Healthy,
-    /// The cluster serves requests, but a member is unreachable or behind.
+    /// The cluster serves requests, but a member is unreachable, behind or short of disk space.
     Degraded,
     /// The cluster cannot commit writes or cannot follow its upstream chain, or a member reports a
     /// fault.
@@ -64,14 +64,14 @@ impl HealthSummary {
         if let Some(summary) = Self::from_named_cause(report, reachable >= majority) {
             return summary;
         }
-        let Some(spare_voters) = reachable.checked_sub(majority) else {
+        if reachable < majority {
             let verb = if reachable == 1 { "is" } else { "are" };
             return Self::new(
                 Failing,
                 format!("Only {reachable} of {voter_count} voters {verb} reachable."),
                 &format!("Reads continue; writes wait until {majority} are."),
             );
-        };
+        }
         let Some(leader) = report.leader else {
             return Self::new(
                 Failing,
@@ -103,6 +103,8 @@ impl HealthSummary {
             return Self::new(Degraded, "Timed blocks are paused.", &pause.reason);
         }
         let leader_sentence = format!("Node {leader} is the leader.");
+        let full_count = members.iter().filter(|it| it.voter && lacks_disk_space(it)).count();
+        let spare_voters = (reachable - full_count).saturating_sub(majority);
         let tolerance = match spare_voters {
             0 => "One more failure stops writes.".to_owned(),
             1 => "Writes survive 1 failure.".to_owned(),
@@ -112,6 +114,10 @@ impl HealthSummary {
         {
             let detail = format!("{tolerance} {leader_sentence}");
             return Self::new(Degraded, format!("{subject} unreachable."), &detail);
+        }
+        if let Some(subject) = sentence_subject_for_members(members, lacks_disk_space) {
+            let detail = format!("{tolerance} {leader_sentence}");
+            return Self::new(Degraded, format!("{subject} short of disk space."), &detail);
         }
         if let Some(subject) = sentence_subject_for_members(members, |member| {
             member.lag > Some(IN_SYNC_LAG_ENTRIES_MAX)
@@ -135,6 +141,10 @@ impl HealthSummary {
             }
         }
     }
+}
+
+fn lacks_disk_space(member: &MemberReport) -> bool {
+    member.node.as_ref().is_some_and(|node| node.status.cluster.lacks_disk_space)
 }
 
 /// Returns "Node 1 is" or "Nodes 1, 2 are" for the members that match; `None` if none does.

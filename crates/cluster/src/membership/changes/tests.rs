@@ -1,5 +1,6 @@
-use super::*;
-use crate::health::probe::ReadinessReport;
+use super::{validation::MemberWriteFault, *};
+use crate::{health::probe::ReadinessReport, membership::change_probes::ProbeResponses};
+use blockraft_api::WriteStopCause;
 use blockraft_pipeline::peers::TypedPeerRequest;
 use blockraft_raft::{RaftMemberStatus, RaftRole};
 
@@ -32,8 +33,78 @@ fn validate_with_all_responses(
     command: &MembershipCommand,
     status: &RaftStatus,
 ) -> Result<(), MembershipCommandRefusal> {
-    let responses = members_to_probe(command, status).into_iter().map(|id| (id, None)).collect();
-    validate_command(command, status, &responses, Duration::ZERO)
+    validate_command(command, status, &healthy_checks(members_to_probe(command, status)))
+}
+
+/// Returns the checks of a leader with the id 1, to which these members have responded. All of them
+/// can write.
+fn healthy_checks(others: impl IntoIterator<Item = NodeId>) -> MemberChecks {
+    let responses: ProbeResponses =
+        others.into_iter().chain([1]).map(|id| (id, MemberProbeResponse::default())).collect();
+    MemberChecks { responses, age: Duration::ZERO, appended: (1..=5).collect() }
+}
+
+#[test]
+fn member_counts_only_if_it_can_write() {
+    use MembershipCommandRefusal::{CannotLead, CannotWrite, NoWritingQuorum};
+    use WriteStopCause::{ClockSkew, DataDirMissing, DiskFull, DiskStalled};
+
+    let mut status = leader_status();
+    for member in &mut status.members {
+        member.is_responsive = Some(true);
+        member.matched_index = Some(10_000);
+    }
+    let healthy = WriteImpediments::default();
+    let unfit = |cause| WriteImpediments { leading: Some(cause), ..healthy };
+
+    for (impediments, has_appended, cause) in [
+        (healthy, false, None),
+        (unfit(DiskFull), true, Some(DiskFull)),
+        (unfit(DiskStalled), true, Some(DiskStalled)),
+        (WriteImpediments { lacks_disk_space: true, ..unfit(ClockSkew) }, true, Some(DiskFull)),
+        (
+            WriteImpediments { logging: Some(DataDirMissing), ..unfit(DataDirMissing) },
+            true,
+            Some(DataDirMissing),
+        ),
+    ] {
+        let fault = |id| match cause {
+            Some(cause) => MemberWriteFault::Reported { id, cause },
+            None => MemberWriteFault::MissingEntry(id),
+        };
+        let no_successor = match impediments.leading {
+            Some(cause) => CannotLead { id: 2, cause },
+            None => CannotWrite(fault(2)),
+        };
+        let no_quorum = NoWritingQuorum { voter_count: 2, writing: 1, fault: fault(2) };
+
+        for (faulty, command, expected) in [
+            (2, MembershipCommand::Remove { id: 3 }, Err(no_quorum)),
+            (2, MembershipCommand::Remove { id: 2 }, Ok(())),
+            (2, MembershipCommand::Remove { id: 4 }, Ok(())),
+            (2, MembershipCommand::Promote { id: 4 }, Ok(())),
+            (4, MembershipCommand::Promote { id: 4 }, Err(CannotWrite(fault(4)))),
+            (2, MembershipCommand::MoveLeader { to: Some(2) }, Err(no_successor)),
+            (2, MembershipCommand::MoveLeader { to: None }, Ok(())),
+        ] {
+            let mut checks = healthy_checks(2..=4);
+            checks.responses.insert(faulty, MemberProbeResponse { readiness: None, impediments });
+            checks.appended.retain(|id| has_appended || *id != faulty);
+            let verdict = validate_command(&command, &status, &checks);
+            assert_eq!(verdict, expected, "{command:?} with {impediments:?}");
+        }
+    }
+
+    // A wrong clock does not keep a member from writing.
+    let mut checks = healthy_checks(2..=4);
+    checks.responses.get_mut(&2).unwrap().impediments = unfit(ClockSkew);
+    assert_eq!(validate_command(&MembershipCommand::Remove { id: 3 }, &status, &checks), Ok(()));
+
+    checks.appended.remove(&3);
+    assert_eq!(
+        validate_command(&MembershipCommand::MoveLeader { to: None }, &status, &checks),
+        Err(CannotLead { id: 2, cause: ClockSkew })
+    );
 }
 
 #[test]
@@ -63,9 +134,12 @@ fn promotion_waits_for_a_learner_that_has_caught_up_and_dials_the_leader() {
                 ("dialled before the command", Some(Some(report(Some(1_500)))), cannot_dial()),
                 ("dialled since", Some(Some(report(Some(500)))), lag(applied)),
             ] {
-                let responses = response.into_iter().map(|report| (4, report)).collect();
-                let refusal =
-                    validate_command(&command, &status, &responses, Duration::from_secs(1)).err();
+                let mut checks = MemberChecks { age: Duration::from_secs(1), ..healthy_checks([]) };
+                if let Some(readiness) = response {
+                    let response = MemberProbeResponse { readiness, ..Default::default() };
+                    checks.responses.insert(4, response);
+                }
+                let refusal = validate_command(&command, &status, &checks).err();
                 assert_eq!(refusal, expected, "{claim}: {matched}, {applied}");
                 assert!(
                     refusal.is_none_or(|reason| reason.wait_max(&command) == PROMOTION_WAIT_MAX)
@@ -88,15 +162,12 @@ fn voter_is_removed_only_if_a_majority_of_the_others_responds_to_the_command() {
             for crashed_bits in 0..1_u64 << (voter_count - 1) {
                 let is_running = |id: &NodeId| *id == 1 || crashed_bits & (1 << (id - 2)) == 0;
                 let command = MembershipCommand::Remove { id: removed };
-                let responses = members_to_probe(&command, &status)
-                    .into_iter()
-                    .filter(is_running)
-                    .map(|id| (id, None))
-                    .collect();
+                let probed = members_to_probe(&command, &status);
+                let checks = healthy_checks(probed.into_iter().filter(is_running));
 
                 let running = (1..=voter_count).filter(is_running).filter(|id| *id != removed);
                 assert_eq!(
-                    validate_command(&command, &status, &responses, Duration::ZERO).is_ok(),
+                    validate_command(&command, &status, &checks).is_ok(),
                     2 * running.count() as u64 > voter_count - 1,
                     "{removed} of {voter_count}, crashed: {crashed_bits:b}"
                 );

@@ -62,7 +62,7 @@ impl BlockExecutor {
             self.run_share(fence, &share, &state, deadline)?
         } else {
             let all: Vec<usize> = (0..transactions.len()).collect();
-            let options = ExecutionOptions { deadline, ..self.base_options() };
+            let options = self.share_options(deadline);
             let outcomes =
                 execute_on_predicted_slots(&share, &state, &all, &task.predicted_slots, options);
             encode_tx_outcomes(&outcomes.map_err(|error| log_failure(fence, error))?)
@@ -107,9 +107,14 @@ impl BlockExecutor {
             self.prefetch_slots(share, all.iter().copied());
         }
 
-        let options = ExecutionOptions { deadline, ..self.base_options() };
+        let options = self.share_options(deadline);
         let outcomes = execute_tx_subset(share, state, &all, options);
         Ok(encode_tx_outcomes(&outcomes.map_err(|error| log_failure(fence, error))?))
+    }
+
+    fn share_options(&self, deadline: Option<ExecutionDeadline>) -> ExecutionOptions {
+        let watchdog = Some(self.share_watchdog.clone());
+        ExecutionOptions { deadline, watchdog, ..self.base_options() }
     }
 
     /// Returns the block's attributes as its leader has them. Options that may differ between
