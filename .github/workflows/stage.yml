@@ -8,7 +8,7 @@ on:
         type: string
         required: true
       all-releases:
-        description: Build the program of every release first, and not only those of the last three.
+        description: Build the program of every release first, and not only those of the last four.
         type: boolean
         default: false
 

@@ -19,15 +19,21 @@ use std::{
     time::Duration,
 };
 
-/// The commit of the previous release, 0.7.0.
-pub(super) const PREVIOUS_RELEASE: &str = "7ec52a21";
+/// The commit of the previous release, 0.8.0.
+pub(super) const PREVIOUS_RELEASE: &str = "009aa803";
+/// The commit of the newest release whose loads hold no lease, 0.7.0.
+pub(super) const RELEASE_WITHOUT_LEASES: &str = "7ec52a21";
 /// The commit of the oldest release from which a rolling upgrade is supported, 0.6.0.
 pub(super) const OLDEST_SUPPORTED_RELEASE: &str = "065b41a5";
 /// The commit of the newest release whose members are refused, 0.5.0.
 pub(super) const NEWEST_UNSUPPORTED_RELEASE: &str = "6c03526a";
 /// The releases whose programs every run of the tests needs. Only a full run tests older ones.
-const RECENT_RELEASES: [&str; 3] =
-    [PREVIOUS_RELEASE, OLDEST_SUPPORTED_RELEASE, NEWEST_UNSUPPORTED_RELEASE];
+const RECENT_RELEASES: [&str; 4] = [
+    PREVIOUS_RELEASE,
+    RELEASE_WITHOUT_LEASES,
+    OLDEST_SUPPORTED_RELEASE,
+    NEWEST_UNSUPPORTED_RELEASE,
+];
 /// The commits of the releases whose members are refused.
 const UNSUPPORTED_RELEASES: [&str; 7] =
     ["850412d", "86d84a7", "aead74f", "dfeb786", "507ed04", "c066b0ac", NEWEST_UNSUPPORTED_RELEASE];

@@ -1,7 +1,7 @@
 //! Tests of the lease that a load holds on its pause of timed blocks.
 
 use super::{start_chain, *};
-use crate::cluster::{harness::send_signal, upgrade::PREVIOUS_RELEASE};
+use crate::cluster::{harness::send_signal, upgrade::RELEASE_WITHOUT_LEASES};
 use std::thread::{self, JoinHandle};
 
 /// A height that no load reaches before its test interrupts it.
@@ -154,8 +154,8 @@ fn second_load_waits_for_the_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pause_has_no_owner_while_a_member_runs_the_previous_release() {
-    let Some(release) = release_binary(PREVIOUS_RELEASE) else { return };
+async fn pause_has_no_owner_while_a_member_runs_a_release_without_leases() {
+    let Some(release) = release_binary(RELEASE_WITHOUT_LEASES) else { return };
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start_program(&release, 3, dir.path(), &["-b", "0.2"], &[]);
     let log = net.node(net.leader).datadir.join("node.log");
