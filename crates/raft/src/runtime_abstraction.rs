@@ -51,6 +51,13 @@ pub(crate) mod system {
     /// The idle time before the first TCP keepalive probe, and the interval between probes.
     const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
+    /// Listens on the first address that `address` resolves to.
+    pub(crate) async fn bind_listener(address: &str) -> io::Result<TcpListener> {
+        let resolved = tokio::net::lookup_host(address).await?.next();
+        let address = resolved.ok_or(io::ErrorKind::AddrNotAvailable)?;
+        TcpListener::from_std(blockraft_dialler::bind_tcp_listener(address)?)
+    }
+
     /// Sets `TCP_NODELAY` and keepalive on a connection between members.
     pub(crate) fn configure_peer_socket(stream: &TcpStream) -> io::Result<()> {
         // Requests are small and a caller waits for each.

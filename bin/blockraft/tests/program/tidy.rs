@@ -3,6 +3,7 @@
 
 mod import_cycles;
 mod layers;
+mod listeners;
 mod output;
 mod readability;
 

@@ -12,6 +12,7 @@ use crate::{
     },
 };
 use anyhow::{Context, ensure};
+use blockraft_dialler::bind_tcp_listener;
 use blockraft_forwarder::{RpcForwarderConfig, run_rpc_forwarder};
 use blockraft_rpc::ShutdownDrainPolicy;
 use std::{net::SocketAddr, process::ExitCode};
@@ -37,7 +38,7 @@ pub(crate) fn run(args: RpcForwarderArgs) -> anyhow::Result<ExitCode> {
 
     create_forwarder_runtime()?.block_on(async {
         let stop = signals::wait_for_stop_signal(false);
-        let listener = TcpListener::bind(address).await;
+        let listener = bind_tcp_listener(address).and_then(TcpListener::from_std);
         let listener =
             listener.map_err(|error| explain_bind_error(error, address, "--cluster-port"))?;
         let address = listener.local_addr()?;

@@ -1,6 +1,7 @@
 //! Parses and selects local listen addresses, and checks that their ports are free.
 
 use anyhow::Context;
+use blockraft_dialler::bind_tcp_listener;
 use nix::errno::Errno;
 use std::{
     io,
@@ -17,7 +18,7 @@ pub(crate) fn loopback_address(base: u16, offset: u16) -> anyhow::Result<SocketA
 
 /// Fails if an address is in use, and names the flag to change.
 pub(crate) fn check_port_is_free(address: SocketAddr, flag: &str) -> anyhow::Result<()> {
-    TcpListener::bind(address).map(drop).map_err(|error| explain_bind_error(error, address, flag))
+    bind_tcp_listener(address).map(drop).map_err(|error| explain_bind_error(error, address, flag))
 }
 
 /// Adds advice to a failure to bind `address`. `flag` is the command-line flag that sets its port.

@@ -4,7 +4,7 @@
 mod tcp;
 mod time;
 
-pub(crate) use tcp::{TcpListener, TcpStream, configure_peer_socket};
+pub(crate) use tcp::{TcpListener, TcpStream, bind_listener, configure_peer_socket};
 pub(crate) use time::{Instant, sleep, timeout, timeout_at};
 
 use super::sim::{

@@ -121,7 +121,7 @@ impl PeerTransport {
 
     /// Binds the TCP listener to pass to [`Self::serve`].
     pub async fn bind(address: &str) -> io::Result<TcpListener> {
-        TcpListener::bind(address).await
+        runtime_abstraction::bind_listener(address).await
     }
 
     /// Serves other members on `listener` until the spawner stops. Returns the bound address.

@@ -2,6 +2,7 @@
 //! the Unix socket of `--ipc`.
 
 use anyhow::Context;
+use blockraft_dialler::bind_tcp_listener;
 use blockraft_primitives::limits::DEVELOPMENT_RPC_MESSAGE_BYTES_MAX;
 use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use serde_json::value::RawValue;
@@ -32,7 +33,7 @@ pub(super) async fn listen_tcp(
     rpc_addr: SocketAddr,
 ) -> anyhow::Result<ExtraRpcListenerFuture> {
     let address = SocketAddr::new(host, rpc_addr.port());
-    let listener = TcpListener::bind(address).await;
+    let listener = bind_tcp_listener(address).and_then(TcpListener::from_std);
     let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
     let accepted = futures::stream::poll_fn(move |cx| listener.poll_accept(cx).map(Some));
     Ok(Box::pin(accept_connections(accepted, move |(mut client, _): (TcpStream, _)| async move {

@@ -5,6 +5,7 @@ use crate::{
     system::{ports, terminal_output},
 };
 use anyhow::{Context, ensure};
+use blockraft_dialler::bind_tcp_listener;
 use std::net::{SocketAddr, TcpListener};
 
 /// Returns the RPC port and the Raft port of each node. A first port of 0 selects free ones.
@@ -44,7 +45,7 @@ pub(super) fn bind_cluster_address(
         if args.fork.upstream.has_url() {
             args.fork.connect(Some(address))?;
         }
-        Ok(TcpListener::bind(address)?)
+        Ok(bind_tcp_listener(address)?)
     };
     let has_default_port = args.cluster_port.is_none() && args.port.is_none();
     if has_default_port && let Ok(listener) = bind(CLUSTER_PORT_DEFAULT) {

@@ -21,15 +21,15 @@ use tokio_util::either::Either::{self, Left, Right};
 #[derive(Debug)]
 pub struct TcpListener(Either<SimTcpListener, system::TcpListener>);
 
-impl TcpListener {
-    pub(crate) async fn bind(address: &str) -> io::Result<Self> {
-        Ok(Self(if is_simulated() {
-            Left(SimTcpListener::bind(address))
-        } else {
-            Right(system::TcpListener::bind(address).await?)
-        }))
-    }
+pub(crate) async fn bind_listener(address: &str) -> io::Result<TcpListener> {
+    Ok(TcpListener(if is_simulated() {
+        Left(SimTcpListener::bind(address))
+    } else {
+        Right(system::bind_listener(address).await?)
+    }))
+}
 
+impl TcpListener {
     pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
         match &self.0 {
             Left(listener) => Ok(listener.address),
