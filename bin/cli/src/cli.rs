@@ -20,6 +20,7 @@ mod genesis;
 mod help;
 mod import_export_args;
 mod interactive_command_args;
+mod list_items;
 mod node;
 mod resources;
 mod shared_node_args;
@@ -67,6 +68,7 @@ use clap::{
     ArgMatches, Args, CommandFactory, Parser, Subcommand,
     builder::{BoolishValueParser, PossibleValue, PossibleValuesParser, TypedValueParser},
 };
+use list_items::{ListItem, parse_host_pattern};
 use serde::Serialize;
 use std::{
     ffi::OsString,
@@ -334,7 +336,8 @@ pub(crate) struct AuthRpcArgs {
         long = "authrpc.vhosts",
         id = "authrpc.vhosts",
         env = "BLOCKRAFT_AUTHRPC_VHOSTS",
-        value_delimiter = ','
+        value_delimiter = ',',
+        value_parser = ListItem(parse_host_pattern)
     )]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) vhosts: Option<Vec<String>>,
@@ -374,7 +377,8 @@ fn parse_member(text: &str) -> Result<ClusterMemberArg, String> {
     let (raft_addr, rpc_addr) = addresses.split_once('/').ok_or_else(format_error)?;
     let address = |text: &str| {
         let (host, port) = text.rsplit_once(':').ok_or_else(format_error)?;
-        let is_address = !host.is_empty() && port.parse::<u16>().is_ok();
+        let is_address =
+            !host.is_empty() && !host.contains(char::is_whitespace) && port.parse::<u16>().is_ok();
         is_address.then(|| text.to_owned()).ok_or_else(format_error)
     };
     Ok(ClusterMemberArg {

@@ -49,4 +49,6 @@ pub use methods::{
     param_array_limits::ParamListLimit,
     trace::{JS_TRACER_CPU_SECONDS_ENV_VAR, run_js_tracer_host},
 };
-pub use transport::{RpcServer, RpcServerError, RpcServerHandle};
+pub use transport::{
+    RpcServer, RpcServerError, RpcServerHandle, host_pattern_fault, origin_pattern_fault,
+};

@@ -24,8 +24,9 @@ use crate::{
     },
     pages::web_ui::WebUi,
 };
-use allowed_hosts::{is_allowed_origin, origin_pattern_fault};
+use allowed_hosts::is_allowed_origin;
 use blockraft_api::RpcContext;
+use blockraft_dialler::bind_tcp_listener;
 use blockraft_primitives::limits;
 use blockraft_rpc_transport::{
     connection_draining::{DrainState, ShutdownDrainPolicy, ShutdownTokens},
@@ -45,6 +46,8 @@ use tokio::{net::TcpListener, sync::Notify, time::Instant};
 use tokio_runtime_selection::TokioRuntimeSelector;
 use tokio_util::task::TaskTracker;
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
+
+pub use allowed_hosts::{host_pattern_fault, origin_pattern_fault};
 
 /// How long browsers may cache a CORS preflight (geth: 10 minutes).
 const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(600);
@@ -254,7 +257,7 @@ impl RpcPortHandle {
             io::ErrorKind::AddrInUse => RpcServerError::AddressInUse { addr },
             _ => RpcServerError::Listen { addr, source },
         };
-        let listener = TcpListener::bind(addr).await.map_err(listen)?;
+        let listener = bind_tcp_listener(addr).and_then(TcpListener::from_std).map_err(listen)?;
         let local_addr = listener.local_addr().map_err(listen)?;
         let method_names = config.module.methods.method_names().collect();
         let tasks = TaskTracker::new();
@@ -394,11 +397,6 @@ impl RpcServerHandle {
 fn build_cors_layer(origins: &[String]) -> Result<CorsLayer, RpcServerError> {
     if let Some(origin) = origins.iter().find(|origin| HeaderValue::from_str(origin).is_err()) {
         return Err(RpcServerError::CorsOrigin { origin: origin.clone() });
-    }
-    for pattern in origins {
-        if let Some(remedy) = origin_pattern_fault(pattern) {
-            tracing::warn!("the allowed origin {pattern:?} matches no page: {remedy}");
-        }
     }
 
     let origins = origins.to_vec();

@@ -1,5 +1,6 @@
 //! The flags and files that specify the allowlists of senders and deployers.
 
+use super::list_items::ListItem;
 use crate::system::text_file;
 use alloy_primitives::Address;
 use anyhow::{Context, anyhow, bail};
@@ -42,19 +43,19 @@ pub(crate) struct AllowlistChangeArgs {
     #[command(flatten)]
     lists: AllowlistArgs,
     /// Add accounts to the allowlist of transaction senders.
-    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse_address)]
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = ListItem(parse_address))]
     #[arg(conflicts_with_all = ["senders", "senders_file"])]
     allow_sender: Vec<Address>,
     /// Remove accounts from the allowlist of senders, and drop their pending transactions.
-    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse_address)]
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = ListItem(parse_address))]
     #[arg(conflicts_with_all = ["senders", "senders_file"])]
     deny_sender: Vec<Address>,
     /// Add accounts to the allowlist of contract deployers.
-    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse_address)]
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = ListItem(parse_address))]
     #[arg(conflicts_with_all = ["deployers", "deployers_file"])]
     allow_deployer: Vec<Address>,
     /// Remove accounts from the allowlist of deployers, and drop their pending deployments.
-    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse_address)]
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = ListItem(parse_address))]
     #[arg(conflicts_with_all = ["deployers", "deployers_file"])]
     deny_deployer: Vec<Address>,
 }

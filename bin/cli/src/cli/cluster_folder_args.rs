@@ -1,5 +1,6 @@
 //! Arguments of the commands that maintain a cluster's folder, which has every machine's files.
 
+use super::list_items::list_of;
 use crate::system::network_names::{HostName, IpNetwork};
 use blockraft_primitives::NodeId;
 use clap::Args;
@@ -24,14 +25,17 @@ pub(crate) struct ClusterInitArgs {
     /// Host names under which clients reach the cluster, comma separated. IP addresses and names
     /// without a dot always work.
     #[arg(long, value_delimiter = ',')]
+    #[arg(value_parser = list_of::<HostName>())]
     pub(crate) name: Vec<HostName>,
     /// Networks that may reach the forwarders, comma separated, such as `198.51.100.0/24`. To admit
     /// everyone, give `0.0.0.0/0,::/0`.
     #[arg(long, value_name = "NETWORK", value_delimiter = ',', required = true)]
+    #[arg(value_parser = list_of::<IpNetwork>())]
     pub(crate) clients: Vec<IpNetwork>,
     /// Networks of the operators and of Prometheus, comma separated. They also reach each member's
     /// RPC port.
     #[arg(long, value_name = "NETWORK", value_delimiter = ',')]
+    #[arg(value_parser = list_of::<IpNetwork>())]
     pub(crate) operators: Vec<IpNetwork>,
 }
 
@@ -89,7 +93,7 @@ fn parse_machine(text: &str) -> Result<MachineArg, String> {
     };
 
     let mut addresses = Vec::new();
-    for text in list.split(',') {
+    for text in list.split(',').map(str::trim) {
         let address: IpAddr =
             text.parse().map_err(|_| format!("`{}` is not an IP address", text.escape_debug()))?;
         addresses.push(address.to_canonical());

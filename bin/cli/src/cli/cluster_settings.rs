@@ -7,6 +7,7 @@ use blockraft_primitives::{
     schedulable_hardfork_keys,
 };
 use clap::{Args, Subcommand};
+use std::collections::BTreeMap;
 
 /// `blockraft settings`
 #[derive(Debug, Subcommand)]
@@ -85,14 +86,30 @@ impl SettingsChangeArgs {
             fee_recipient: self.fee_recipient,
             code_size_limit: self.code_size_limit,
             install_contracts: self.install_contracts,
-            forks: self.forks.iter().cloned().collect(),
-            blob_schedule: self.blobs.iter().cloned().collect(),
+            forks: values_by_hardfork("--fork", &self.forks)?,
+            blob_schedule: values_by_hardfork("--blobs", &self.blobs)?,
             hardfork: self.hardfork.clone(),
             free_gas: self.free_gas,
             senders,
             deployers,
         })
     }
+}
+
+/// Collects the values of a repeated flag. Fails if it gives a hardfork two different ones.
+fn values_by_hardfork<T: Clone + PartialEq>(
+    flag: &str,
+    given: &[(String, T)],
+) -> anyhow::Result<BTreeMap<String, T>> {
+    let mut values = BTreeMap::new();
+    for (hardfork, value) in given {
+        let earlier = values.insert(hardfork.clone(), value.clone());
+        anyhow::ensure!(
+            earlier.is_none_or(|earlier| earlier == *value),
+            "{flag} gives {hardfork} two values: remove one"
+        );
+    }
+    Ok(values)
 }
 
 /// Parses the name of a hardfork that a chain can be upgraded to. The leader sets the activation
@@ -164,6 +181,16 @@ mod tests {
         for wrong in ["bpo1", "bpo1=10/15", "bpo1=10/15/1/1", "bpo1=a/b/c"] {
             assert!(parse_blob_limits(wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn hardfork_with_two_values_is_refused() {
+        let collect = |times: [u64; 2]| {
+            let given = times.map(|time| ("osakaTime".to_owned(), time));
+            values_by_hardfork("--fork", &given).map_err(|error| error.to_string())
+        };
+        assert_eq!(collect([5, 5]), Ok([("osakaTime".to_owned(), 5)].into()));
+        assert_eq!(collect([5, 6]), Err("--fork gives osakaTime two values: remove one".into()));
     }
 
     #[test]

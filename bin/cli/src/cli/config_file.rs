@@ -69,7 +69,15 @@ pub(crate) fn key_to_flag(
         return Ok(is_set.then(|| format!("--{long}")));
     }
     let text = match value {
-        Value::Array(values) if values.is_empty() => return Ok(None),
+        Value::Array(values) if values.is_empty() => match long {
+            // Without these keys, a node serves every namespace, and in development every origin.
+            "http.api" => bail!("`{key}` is empty: name the namespaces, or remove it to serve all"),
+            "http-corsdomain" => String::new(),
+            _ => return Ok(None),
+        },
+        Value::Array(values) if values.len() > 1 && arg.get_value_delimiter().is_none() => {
+            bail!("`{key}` takes one value, not a list")
+        }
         Value::String(text) if text.is_empty() => return Ok(None),
         Value::Array(values) => values
             .iter()
@@ -198,6 +206,23 @@ mod tests {
             parse_error("rpc-txfeecap = 5\nrpc.txfeecap = 5"),
             "the argument '--rpc.txfeecap <ETHER>' cannot be used multiple times"
         );
+    }
+
+    #[test]
+    fn lists_in_the_config_file_are_obeyed_or_refused() {
+        for text in ["http.api = \"eth, Net\"", "http.api = [\" eth\", \"NET \"]"] {
+            assert_eq!(parse_config(text).unwrap().http_api.unwrap(), ["eth", "net"], "{text}");
+        }
+        assert_eq!(parse_config("http.corsdomain = []").unwrap().http_corsdomain.unwrap(), [""]);
+
+        for (text, cause) in [
+            ("http.api = [\"eht\"]", "no method has this namespace"),
+            ("http.api = []", "`http.api` is empty"),
+            ("datadir = [\"a\", \"b\"]", "`datadir` takes one value"),
+        ] {
+            let error = parse_error(text);
+            assert!(error.contains(cause), "{error}");
+        }
     }
 
     #[test]

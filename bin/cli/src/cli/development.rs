@@ -2,6 +2,7 @@
 
 use super::{
     BlockRetention, BlockTimeMs, FollowArgs, ForkArgs, SharedNodeArgs, hardfork_parser,
+    list_items::ListItem,
     parse_block_time, parse_ether_as_wei, parse_retention,
     shared_node_args::{DistributedExecutionModeArg, parse_drain_time},
     transactions::tps_parser,
@@ -214,7 +215,13 @@ pub(crate) const CLUSTER_PORT_DEFAULT: u16 = 8544;
 #[derive(Debug, Args)]
 pub(crate) struct RpcForwarderArgs {
     /// RPC addresses of all the cluster's nodes. They must serve plain HTTP, without TLS.
-    #[arg(env = "BLOCKRAFT_FORWARD_MEMBERS", value_name = "HOST:PORT", required = true, value_delimiter = ',', value_parser = parse_member_address)]
+    #[arg(
+        env = "BLOCKRAFT_FORWARD_MEMBERS",
+        value_name = "HOST:PORT",
+        required = true,
+        value_delimiter = ','
+    )]
+    #[arg(value_parser = ListItem(parse_member_address))]
     pub(crate) members: Vec<String>,
     /// Address to listen on; 0.0.0.0 lets other machines and containers use the chain.
     #[arg(long, env = "BLOCKRAFT_HOST", default_value = "127.0.0.1")]
@@ -249,7 +256,7 @@ pub(crate) struct RpcForwarderArgs {
 }
 
 fn parse_member_address(text: &str) -> Result<String, &'static str> {
-    let address = text.trim().trim_start_matches("http://").trim_end_matches('/');
+    let address = text.trim_start_matches("http://").trim_end_matches('/');
     let is_valid = address.rsplit_once(':').is_some_and(|(host, port)| {
         !host.is_empty() && !host.contains(['/', '@', ' ']) && port.parse::<u16>().is_ok()
     });

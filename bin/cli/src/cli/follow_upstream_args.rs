@@ -1,6 +1,6 @@
 //! Arguments that make a node follow another chain.
 
-use super::ensure_no_url_points_to_self;
+use super::{ensure_no_url_points_to_self, list_items::list_of};
 use anyhow::ensure;
 use blockraft_node::FollowChainOptions;
 use blockraft_upstream::EndpointUrl;
@@ -18,10 +18,12 @@ pub(crate) struct FollowArgs {
     /// forward transactions to it. May be repeated.
     #[arg(long, value_name = "URL", help_heading = "Follow")]
     #[arg(env = "BLOCKRAFT_FOLLOW", hide_env_values = true, value_delimiter = ENV_VALUE_SEPARATOR)]
+    #[arg(value_parser = list_of::<String>())]
     follow: Vec<String>,
     /// HTTP header to send with every request to the `--follow` URLs. May be repeated.
     #[arg(long, value_name = "NAME: VALUE", help_heading = "Follow")]
     #[arg(env = "BLOCKRAFT_FOLLOW_HEADER", hide_env_values = true, value_delimiter = ENV_VALUE_SEPARATOR)]
+    #[arg(value_parser = list_of::<String>())]
     follow_header: Vec<String>,
     /// Number of seconds that this node may lag behind the followed chain before `/readyz` fails.
     /// Defaults to 30.

@@ -2,6 +2,7 @@
 
 mod urls;
 
+use super::list_items::list_of;
 use alloy_primitives::B256;
 use blockraft_rpc::{AdminKey, TestMethodApiKey};
 use blockraft_upstream::{EndpointUrl, ForkBlockSelector, UpstreamClient, UpstreamOptions};
@@ -19,10 +20,12 @@ pub(crate) struct UpstreamArgs {
     /// foundry.toml. May be repeated; append `@BLOCK` to the first one to choose the fork block.
     #[arg(short, long, visible_alias = "rpc-url", value_name = "URL", help_heading = "Fork")]
     #[arg(env = "BLOCKRAFT_FORK_URL", hide_env_values = true, value_delimiter = ENV_VALUE_SEPARATOR)]
+    #[arg(value_parser = list_of::<String>())]
     pub(crate) fork_url: Vec<String>,
     /// HTTP header to send with every request to `--fork-url`. May be repeated.
     #[arg(long, value_name = "NAME: VALUE", requires = "fork_url", help_heading = "Fork")]
     #[arg(env = "BLOCKRAFT_FORK_HEADER", hide_env_values = true, value_delimiter = ENV_VALUE_SEPARATOR)]
+    #[arg(value_parser = list_of::<String>())]
     fork_header: Vec<String>,
     #[command(flatten)]
     retry: UpstreamRetryArgs,

@@ -1,8 +1,8 @@
 //! Arguments of `blockraft genesis`.
 
 use super::{
-    BlockTimeMs, ForkArgs, allowlists::AllowlistArgs, hardfork_parser, parse_block_time,
-    parse_ether_as_wei,
+    BlockTimeMs, ForkArgs, allowlists::AllowlistArgs, hardfork_parser, list_items::ListItem,
+    parse_block_time, parse_ether_as_wei,
 };
 use alloy_primitives::{Address, U256};
 use blockraft_primitives::Hardfork;
@@ -17,7 +17,8 @@ pub(crate) struct NewGenesisArgs {
     #[arg(long, value_parser = value_parser!(u64).range(1..))]
     pub(crate) chain_id: u64,
     /// Fund an account with this amount of ether at genesis. May be repeated.
-    #[arg(long = "fund", value_name = "ADDRESS=ETHER", value_delimiter = ',', value_parser = parse_funds)]
+    #[arg(long = "fund", value_name = "ADDRESS=ETHER", value_delimiter = ',')]
+    #[arg(value_parser = ListItem(parse_funds))]
     pub(crate) funds: Vec<(Address, U256)>,
     /// Hard fork to activate at genesis, with all earlier ones. Defaults to Osaka, or with
     /// `--fork-url` to the hard fork of the forked block.

@@ -2,7 +2,9 @@
 
 use super::{
     BlockRetention, BlockTimeMs, ClusterMemberArg, DevChainArgs, FollowArgs, RaftTlsArgs,
-    SharedNodeArgs, UpstreamArgs, parse_block_time, parse_member, parse_retention,
+    SharedNodeArgs, UpstreamArgs,
+    list_items::{ListItem, list_of, parse_namespace, parse_origin_pattern},
+    parse_block_time, parse_member, parse_retention,
     shared_node_args::{DistributedExecutionModeArg, parse_drain_time},
 };
 use crate::system::ports;
@@ -64,12 +66,14 @@ pub(crate) struct NodeArgs {
     /// Initial members of a new cluster, as comma-separated `id=raft-host:port/rpc-host:port`. Give
     /// every initial member the same list. To change the members of an existing cluster, use
     /// `blockraft member`.
-    #[arg(long, env = "BLOCKRAFT_MEMBERS", value_delimiter = ',', value_parser = parse_member)]
+    #[arg(long, env = "BLOCKRAFT_MEMBERS", value_delimiter = ',')]
+    #[arg(value_parser = ListItem(parse_member))]
     pub(crate) members: Option<Vec<ClusterMemberArg>>,
     /// Other nodes that may already belong to the cluster, in the format of `--members`. Before
     /// creating a new cluster, this node waits for all of them to respond, and joins their cluster
     /// if they have one.
-    #[arg(long, env = "BLOCKRAFT_PEERS", value_delimiter = ',', value_parser = parse_member)]
+    #[arg(long, env = "BLOCKRAFT_PEERS", value_delimiter = ',')]
+    #[arg(value_parser = ListItem(parse_member))]
     pub(crate) peers: Option<Vec<ClusterMemberArg>>,
     /// Create a new cluster from `--members` if none of them belongs to one yet. With `false`, wait
     /// to be added to an existing cluster.
@@ -90,11 +94,13 @@ pub(crate) struct NodeArgs {
         long,
         alias = "http.corsdomain",
         env = "BLOCKRAFT_HTTP_CORSDOMAIN",
-        value_delimiter = ','
+        value_delimiter = ',',
+        value_parser = ListItem(parse_origin_pattern)
     )]
     pub(crate) http_corsdomain: Option<Vec<String>>,
     /// RPC namespaces to enable, comma separated, such as `eth,net,web3`. Defaults to all.
     #[arg(long = "http.api", env = "BLOCKRAFT_HTTP_API", value_delimiter = ',')]
+    #[arg(value_parser = ListItem(parse_namespace))]
     pub(crate) http_api: Option<Vec<String>>,
     /// PEM file with the certificate chain for serving RPC over HTTPS. The file is reloaded when it
     /// changes, without a restart.
@@ -175,6 +181,7 @@ pub(crate) struct NodeArgs {
     pub(crate) exit_with_parent: bool,
     /// Private keys of the devnet accounts that this node unlocks for its clients.
     #[arg(long, env = "BLOCKRAFT_DEVNET_KEYS", value_delimiter = ',', hide = true)]
+    #[arg(value_parser = list_of::<PrivateKeySigner>())]
     pub(crate) devnet_keys: Option<Vec<PrivateKeySigner>>,
     /// Unlock the accounts of the devnet in this directory.
     #[arg(long, value_name = "DIR", hide = true)]

@@ -1,9 +1,13 @@
 //! The arguments that `dev`, `devnet` and `node` share, and those of `blockraft artifacts`.
 
-use super::{AuthRpcArgs, BlockTimeMs, TestKeyArg, parse_block_time, parse_ether_as_wei};
+use super::{
+    AuthRpcArgs, BlockTimeMs, TestKeyArg,
+    list_items::{ListItem, parse_host_pattern},
+    parse_block_time, parse_ether_as_wei,
+};
 use alloy_primitives::U256;
 use blockraft_node::{ExecutionAuditMode, ExecutionDistributionPolicy};
-use clap::{Args, ValueEnum};
+use clap::{Args, ValueEnum, builder::PathBufValueParser};
 use std::{path::PathBuf, time::Duration};
 
 /// The balance in ether to which `--faucet` without a value raises an account.
@@ -16,6 +20,7 @@ pub(crate) struct SharedNodeArgs {
     /// A development chain uses them to name contracts, calls, events and errors for every client,
     /// and reloads them after each build or deployment.
     #[arg(long, env = "BLOCKRAFT_ARTIFACTS", value_name = "DIR", value_delimiter = ',')]
+    #[arg(value_parser = ListItem(PathBufValueParser::new()))]
     pub(crate) artifacts: Option<Vec<PathBuf>>,
     /// Enable a faucet on a development chain: any client can top up an account to this balance,
     /// without `--test-key`. The amount defaults to 100 ether.
@@ -46,6 +51,7 @@ pub(crate) struct SharedNodeArgs {
     /// `.localhost`, `.internal` or `.local` are always accepted. By default, `dev` and `devnet`
     /// accept all names unless `--host` is a loopback address.
     #[arg(long, alias = "http.vhosts", env = "BLOCKRAFT_HTTP_VHOSTS", value_delimiter = ',')]
+    #[arg(value_parser = ListItem(parse_host_pattern))]
     pub(crate) http_vhosts: Option<Vec<String>>,
     /// Which blocks to re-execute serially in the background, as a check of parallel execution;
     /// differences are reported. Defaults to `sample`.

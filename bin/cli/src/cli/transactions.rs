@@ -1,5 +1,6 @@
 //! Arguments of `blockraft tx` and `blockraft load`.
 
+use super::list_items::list_of;
 use alloy_primitives::{Address, B256};
 use clap::{Args, builder::RangedI64ValueParser};
 use std::path::PathBuf;
@@ -52,7 +53,8 @@ pub(crate) struct LoadGeneratorArgs {
         env = "BLOCKRAFT_RPC",
         hide_env_values = true,
         default_value = "http://127.0.0.1:8545",
-        value_delimiter = ','
+        value_delimiter = ',',
+        value_parser = list_of::<String>()
     )]
     #[arg(short, visible_alias = "rpc-url")]
     pub(crate) rpc: Vec<String>,

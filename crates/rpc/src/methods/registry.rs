@@ -318,8 +318,13 @@ impl MethodRegistry {
         let api = self.api();
         let namespace = |method: &'static str| method.split(['_', '.']).next().unwrap_or_default();
         let known: BTreeSet<&str> = self.methods.method_names().map(namespace).collect();
-        for unknown in api.namespaces.iter().filter(|name| !known.contains(name.as_str())) {
-            tracing::warn!(%unknown, ?known, "ignoring an unknown RPC namespace; check --http.api");
+        let is_missing = |name: &&String| !name.is_empty() && !known.contains(name.as_str());
+        for missing in api.namespaces.iter().filter(is_missing) {
+            tracing::warn!(
+                %missing, ?known,
+                "this port has no methods of a namespace in --http.api: they need a development \
+                 chain, --admin-key or the Engine API's port"
+            );
         }
         let mut served = self.clone();
         served.methods.0.retain(|name, _| api.serves_namespace(namespace(name)));

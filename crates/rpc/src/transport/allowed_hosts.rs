@@ -16,13 +16,39 @@ const PRIVATE_DOMAINS: [&str; 5] = ["localhost", "local", "home.arpa", "internal
 pub(super) fn is_allowed_host(allowed: &[String], host: &str) -> bool {
     let name = without_port(host);
     let matches = |pattern: &String| match pattern.strip_prefix("*.") {
-        Some(domain) => is_subdomain(name, domain),
+        Some(domain) => is_subdomain(name, without_port(domain).trim_end_matches('.')),
         None => pattern == "*" || is_same_host(pattern, host),
     };
     name.parse::<IpAddr>().is_ok()
         || !name.is_empty() && !name.contains('.')
         || PRIVATE_DOMAINS.iter().any(|domain| is_subdomain(name, domain))
         || allowed.iter().any(matches)
+}
+
+/// Returns why no `Host` header can match `pattern`, or `None` if one can. An empty pattern stands
+/// for no name.
+pub fn host_pattern_fault(pattern: &str) -> Option<&'static str> {
+    if pattern.contains("://") {
+        return Some("remove the scheme");
+    }
+    if pattern.contains(|c: char| c.is_whitespace() || c == ';') {
+        return Some("separate names by commas");
+    }
+
+    let name = without_port(pattern.strip_prefix("*.").unwrap_or(pattern));
+    let is_address = [pattern, name].iter().any(|text| text.parse::<IpAddr>().is_ok());
+    if is_address || matches!(pattern, "" | "*") {
+        return None;
+    }
+    if name.contains('*') || name.starts_with('.') {
+        return Some("write `*` for any name, or `*.DOMAIN` for the names below a domain");
+    }
+
+    let is_label = |label: &str| {
+        !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
+    };
+    let is_name = name.trim_end_matches('.').split('.').all(is_label);
+    (!is_name).then_some("write a name of ASCII letters, digits, hyphens and dots, without a path")
 }
 
 /// Returns whether two addresses name one host, ignoring ports, letter case and a final dot.
@@ -45,21 +71,32 @@ pub(super) fn is_allowed_origin(allowed: &[String], origin: &str) -> bool {
             .is_ok_and(|uri| uri.host().map(without_port).is_some_and(is_loopback))
 }
 
-/// Returns why no browser's origin can match `pattern`, or `None` if one can.
-pub(super) fn origin_pattern_fault(pattern: &str) -> Option<&'static str> {
-    let pattern = pattern.trim();
-    let host = pattern.split_once("://").map(|(_, host)| host);
+/// Returns why no browser's origin can match `pattern`, or `None` if one can. An empty pattern
+/// stands for no origin.
+pub fn origin_pattern_fault(pattern: &str) -> Option<&'static str> {
+    let pattern = pattern.to_ascii_lowercase();
+    let (scheme, host) = pattern.split_once("://").unzip();
+    if !pattern.chars().all(|c| c.is_ascii_graphic() && !"\"';".contains(c)) {
+        return Some("write it in ASCII and without quotes, and separate origins by commas");
+    }
     if pattern.matches('*').count() > 1 {
         return Some("use at most one `*`");
     }
-    if host.unwrap_or(pattern).contains('/') {
+    if host.unwrap_or(&pattern).contains(['/', '?', '#']) {
         return Some("remove the path or the final slash");
     }
+
     // Sandboxed frames and local files have the origin `null`.
-    if host.is_none() && !pattern.contains('*') && !matches!(pattern, "" | "null") {
+    let before_wildcard = pattern.split('*').next().unwrap_or_default();
+    let may_cover_scheme = pattern.contains('*') && !before_wildcard.contains('.');
+    if host.is_none() && !may_cover_scheme && !matches!(pattern.as_str(), "" | "null") {
         return Some("add a scheme, such as `https://`");
     }
-    None
+
+    let port = pattern.rsplit(':').next();
+    let has_default_port =
+        matches!((scheme, port), (Some("http"), Some("80")) | (Some("https"), Some("443")));
+    has_default_port.then_some("remove the default port, which browsers omit")
 }
 
 /// Returns whether `origin` equals `pattern`, ignoring letter case. As in geth, one `*` stands for
@@ -124,11 +161,38 @@ mod tests {
     }
 
     #[test]
+    fn host_pattern_matches_or_has_a_fault() {
+        for pattern in ["*", "RPC.a.org", "rpc.a.org.:443", "*.a.org", "*.a.org:8545", "*.a.org."] {
+            assert_eq!(host_pattern_fault(pattern), None, "{pattern}");
+            assert!(is_allowed_host(&[pattern.to_owned()], "rpc.a.org"), "{pattern}");
+        }
+        for pattern in ["", "::1", "[::1]:8545", "192.0.2.1", "my_service"] {
+            assert_eq!(host_pattern_fault(pattern), None, "{pattern}");
+        }
+        for pattern in
+            ["http://a.org", "a.org/", ".a.org", "*a.org", "*.*.org", "*.", "'*'", "ä.org"]
+        {
+            assert!(host_pattern_fault(pattern).is_some(), "{pattern}");
+        }
+    }
+
+    #[test]
     fn origin_patterns_that_cannot_match_have_a_fault() {
-        for pattern in ["https://*.*.org", "https://a.org/", "*.a.org/app", "a.org"] {
+        for pattern in [
+            "https://*.*.org",
+            "https://a.org/",
+            "*.a.org/app",
+            "a.org",
+            "a.*",
+            "https://a.org:443",
+            "https://a.org https://b.org",
+            "'*'",
+        ] {
             assert!(origin_pattern_fault(pattern).is_some(), "{pattern}");
         }
-        for pattern in ["*", "null", "*.a.org", " https://a.org:*", "moz-extension://*"] {
+        for pattern in
+            ["*", "null", "*.a.org", "https://a.org:*", "http://a.org:443", "", "moz-extension://*"]
+        {
             assert_eq!(origin_pattern_fault(pattern), None, "{pattern}");
         }
     }
