@@ -8,6 +8,7 @@ mod besu_leniency;
 mod genesis_diff;
 mod implied_hardforks;
 mod json_values;
+mod new_chain_keys;
 mod other_client_config;
 mod parser;
 mod state_dump;
@@ -18,6 +19,7 @@ pub use allocation::{
     workspace::{GenesisWorkspace, ScratchFile},
 };
 pub use genesis_diff::GenesisDifference;
+pub use new_chain_keys::NewChainError;
 pub use parser::with_decompressed_genesis;
 pub use unsupported_key_diagnostics::{GenesisDiagnostic, GenesisDiagnosticSeverity};
 

@@ -82,7 +82,8 @@ pub use forked_state::{
 };
 pub use genesis::{
     ClusterGenesis, GenesisAllocation, GenesisDiagnostic, GenesisDiagnosticSeverity,
-    GenesisDifference, GenesisEntry, GenesisWorkspace, ScratchFile, with_decompressed_genesis,
+    GenesisDifference, GenesisEntry, GenesisWorkspace, NewChainError, ScratchFile,
+    with_decompressed_genesis,
 };
 pub use genesis_error::GenesisError;
 pub use hardfork::{

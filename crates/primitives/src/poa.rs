@@ -13,7 +13,7 @@ mod genesis_transitions;
 pub use client_execution_quirks::{PoaClientDeviation, PoaClientDeviationSet};
 pub use client_variant_history::ReplicatedPoaRules;
 pub use extra_data::PoaExtraDataError;
-pub(crate) use genesis_config::clique_block_times;
+pub(crate) use genesis_config::{BLOCK_TIME_MS_MAX, clique_block_times};
 pub use genesis_transitions::PoaGenesisTransition;
 pub(crate) use genesis_transitions::{TRANSITIONS_KEY, is_activation_timestamp};
 
@@ -94,6 +94,11 @@ impl PoaSchedule {
             engine: by_height.engine,
             ..*self.stages.iter().rfind(has_started).unwrap_or(by_height)
         }
+    }
+
+    /// Returns the rules with which an engine begins, if the chain ever has it.
+    pub(crate) fn first_rules_of_engine(&self, engine: PoaEngine) -> Option<&PoaBlockRules> {
+        self.stages.iter().find(|stage| stage.engine == engine)
     }
 
     /// Returns the milliseconds by which one absent proposer delays a block with these rules.

@@ -45,7 +45,10 @@ pub(crate) fn run(args: InitDatadirArgs, format: OutputFormat) -> anyhow::Result
         args;
     huge_pages::disable_transparent_huge_pages();
     let genesis = match state_dump.zip(header) {
-        None => prepare_datadir_from_genesis_file(&datadir, &file, Ok, node_id, &cluster_name)?,
+        None => {
+            let check = |genesis| check_unless_initialised(&datadir, genesis);
+            prepare_datadir_from_genesis_file(&datadir, &file, check, node_id, &cluster_name)?
+        }
         Some((dump, header)) => {
             let genesis = super::state_dump::read_genesis_from_state_dump(
                 read_genesis(&file, genesis_workspace(&datadir))?.without_accounts(),
@@ -180,13 +183,30 @@ pub(crate) fn check_genesis_json_keys(genesis: &ClusterGenesis) -> anyhow::Resul
     )
 }
 
+/// Fails if a chain that is founded from this genesis would not obey one of its keys.
+pub(crate) fn check_new_chain(genesis: &ClusterGenesis) -> anyhow::Result<()> {
+    check_genesis_json_keys(genesis)?;
+    Ok(genesis.check_new_chain()?)
+}
+
+/// Returns the genesis, after [`check_new_chain`] if the data directory has no chain yet.
+pub(crate) fn check_unless_initialised(
+    datadir: &Path,
+    genesis: ClusterGenesis,
+) -> anyhow::Result<ClusterGenesis> {
+    if !datadir_has_chain(datadir) {
+        check_new_chain(&genesis)?;
+    }
+    Ok(genesis)
+}
+
 /// Prepares a data directory from a genesis file, and returns the directory's genesis. An existing
 /// directory keeps its stored genesis, and the differences from the file are printed. `adapt` may
 /// change the options of the file's genesis.
 pub(crate) fn prepare_datadir_from_genesis_file(
     datadir: &Path,
     file: &Path,
-    adapt: fn(ClusterGenesis) -> anyhow::Result<ClusterGenesis>,
+    adapt: impl Fn(ClusterGenesis) -> anyhow::Result<ClusterGenesis>,
     node_id: NodeId,
     cluster_name: &str,
 ) -> anyhow::Result<ClusterGenesis> {
@@ -269,7 +289,7 @@ pub(crate) fn accept_added_transitions(
 pub(crate) fn accept_unrecorded_cluster_name(
     datadir: &Path,
     file: &Path,
-    adapt: fn(ClusterGenesis) -> anyhow::Result<ClusterGenesis>,
+    adapt: impl Fn(ClusterGenesis) -> anyhow::Result<ClusterGenesis>,
     error: anyhow::Error,
 ) -> anyhow::Result<()> {
     if !matches!(error.downcast_ref(), Some(StorageError::ClusterMismatch { .. })) {

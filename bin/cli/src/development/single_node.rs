@@ -66,6 +66,7 @@ pub(crate) fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result
                 init::development_genesis(&args.chain, file, accounts, Some(block_time_ms))
             },
         )?;
+    let genesis = init::check_unless_initialised(&datadir, genesis)?;
     let chain = PersistentForkSetup::for_development_chain(
         &args.fork,
         &args.chain,

@@ -22,7 +22,7 @@ use serde_json::{Map, Value};
 const DISTANT_FUTURE_SECONDS: u64 = 10 * 365 * 86_400;
 
 /// Besu's keys for the hardforks of Ethereum Classic, in lower case.
-const CLASSIC_HARDFORK_KEYS: &[&str] = &[
+pub(super) const CLASSIC_HARDFORK_KEYS: &[&str] = &[
     "ecip1015block",
     "diehardblock",
     "gothamblock",
@@ -76,6 +76,9 @@ impl ClusterGenesis {
             if let Some(diagnostic) = self.diagnose_key(&key.to_ascii_lowercase(), value, now) {
                 report(key, diagnostic);
             }
+        }
+        for key in self.unknown_nested_keys() {
+            report(&key, (GenesisDiagnosticSeverity::Ignored, "has no effect here"));
         }
         diagnostics
     }

@@ -22,7 +22,7 @@ const BFT_ENGINES: [(&str, PoaEngine); 4] = [
 ];
 
 /// The maximum block time that a cluster accepts: one day.
-const BLOCK_TIME_MS_MAX: u64 = 86_400_000;
+pub(crate) const BLOCK_TIME_MS_MAX: u64 = 86_400_000;
 /// The BFT block time of Besu and GoQuorum if the genesis sets none.
 const BFT_BLOCK_TIME_MS_DEFAULT: u64 = 1000;
 

@@ -136,3 +136,91 @@ fn block_building_rules_come_from_replicated_state_not_local_config() {
     }
     assert_eq!(directories.map(|genesis| genesis.has_poa_rules), [false, true]);
 }
+
+/// Returns the keys for which no chain is founded from this config.
+fn keys_refused_for_new_chain(config: Value) -> Vec<String> {
+    let findings = read(config).check_new_chain().err().map(|error| error.0);
+    findings.into_iter().flatten().map(|finding| finding.key).collect()
+}
+
+#[test]
+fn new_chain_refuses_every_transition_that_it_would_not_obey() {
+    let account = format!("0x{:040}", 1);
+    for (key, value) in [
+        ("blockperiodseconds", json!(3)),
+        ("xblockperiodmilliseconds", json!(300)),
+        ("emptyBlockPeriodSeconds", json!(60)),
+        ("createemptyblocks", json!(false)),
+        ("blockReward", json!("5")),
+        ("miningbeneficiary", json!(account)),
+        ("validators", json!([account])),
+        ("validatorselectionmode", json!("contract")),
+        ("validatorcontractaddress", json!(account)),
+        ("contractSizeLimit", json!(64)),
+        ("transactionSizeLimit", json!(64)),
+        ("miner.gaslimit", json!(5_000_000)),
+        ("gasPriceEnabled", json!(false)),
+        ("enhancedPermissioningEnabled", json!(true)),
+        ("privacyEnhancementsEnabled", json!(true)),
+        ("privacyPrecompileEnabled", json!(true)),
+    ] {
+        let list = json!([{ "block": 3, key: value }]);
+        for mut config in [
+            json!({ "qbft": {}, "transitions": { "qbft": list } }),
+            json!({ "clique": { "blockperiodseconds": 1 }, "transitions": { "clique": list } }),
+            json!({ "istanbul": {}, "transitions": list }),
+            json!({ "transitions": list }),
+        ] {
+            let path = format!("transitions.{key}");
+            assert_eq!(keys_refused_for_new_chain(config.clone()), [path.as_str()], "{config}");
+
+            config["blockraft"] = json!({ "ignoredKeys": [path] });
+            assert_eq!(keys_refused_for_new_chain(config), [""; 0]);
+        }
+    }
+}
+
+#[test]
+fn new_chain_refuses_other_keys_that_it_would_not_obey() {
+    let account = format!("0x{:040}", 1);
+    let later_qbft = json!({ "startBlock": 9, "blockperiodseconds": 3 });
+    for (config, key) in [
+        (json!({ "qbft": { "blockreward": "5" } }), "qbft.blockreward"),
+        (json!({ "ibft2": { "miningbeneficiary": account } }), "ibft2.miningbeneficiary"),
+        (json!({ "qbft": { "blockperiodseconds": "soon" } }), "qbft.blockperiodseconds"),
+        (json!({ "ibft2": {}, "qbft": later_qbft }), "qbft.blockperiodseconds"),
+        (json!({ "txnSizeLimit": 64 }), "txnSizeLimit"),
+        (json!({ "qip714Block": 0 }), "qip714Block"),
+        (json!({ "isMPS": true }), "isMPS"),
+        (json!({ "atlantisBlock": 5 }), "atlantisBlock"),
+        (json!({ "constantinopleFixBlock": 5 }), "constantinopleFixBlock"),
+        (json!({ "enableVerkleAtGenesis": true }), "enableVerkleAtGenesis"),
+        (
+            json!({ "withdrawalRequestContractAddress": account }),
+            "withdrawalRequestContractAddress",
+        ),
+        (json!({ "evolve": { "deployAllowlistActivationHeight": 9 } }), "evolve"),
+    ] {
+        assert_eq!(keys_refused_for_new_chain(config), [key]);
+    }
+}
+
+#[test]
+fn new_chain_accepts_obeyed_keys_and_reports_unknown_ones() {
+    let account = format!("0x{:040}", 1);
+    let genesis = read(json!({
+        "qbft": { "epochlength": 9, "blockreward": "0", "miningbeneficiary": account, "colour": 1 },
+        "transitions": { "qbft": [
+            { "block": 0, "blockperiodseconds": 3 },
+            { "block": 5, "blockperiodseconds": 3, "requesttimeoutseconds": 9, "shape": 1 },
+        ] },
+        "blockraft": { "feeRecipient": account },
+    }));
+    assert_eq!(genesis.check_new_chain(), Ok(()));
+    assert_eq!(genesis.options.block_time_ms, 3000);
+
+    let reported = genesis.diagnose_unsupported_keys(0);
+    let reported: Vec<_> = reported.iter().map(|it| (it.key.as_str(), it.severity)).collect();
+    let ignored = GenesisDiagnosticSeverity::Ignored;
+    assert_eq!(reported, [("qbft.colour", ignored), ("transitions.shape", ignored)]);
+}

@@ -125,6 +125,9 @@ impl DevnetLaunchPlan {
                 &args.shared.key,
                 |file, accounts| new_genesis(args, file, accounts),
             )?;
+        if !datadir_has_chain(&first_datadir) && !args.follow.is_enabled() {
+            init::check_new_chain(&genesis)?;
+        }
         let configured = existing.iter().rfind(|(_, datadir)| node_config_path(datadir).exists());
         let initial = configured.map(|(id, _)| *id).or(args.nodes);
         let recorded_count = last_run
