@@ -241,8 +241,10 @@ fn firewalls_admit_each_party_only_to_its_ports() {
 
     let haproxy = place.read("prod/lb/haproxy.cfg");
     for (line, count) in [
-        ("  server node4 192.0.2.4:8544\n", 4),
-        ("eq 3 } { srv_is_up(readiness/node4) }\n", 2),
+        ("  server node4 192.0.2.4:8544 id 4\n", 4),
+        ("  server node3 192.0.2.3:8544 id 3\n", 4),
+        ("eq 4 } { srv_is_up(readiness/node4) }\n", 2),
+        ("eq 3 } { srv_is_up(readiness/node3) }\n", 2),
         ("  bind :::8544 v4v6\n", 1),
         ("node2", 0),
         ("127.0.0.1", 0),
@@ -252,22 +254,67 @@ fn firewalls_admit_each_party_only_to_its_ports() {
 }
 
 #[test]
-fn edited_settings_are_kept_and_reported_while_the_other_files_are_updated() {
+fn edited_settings_are_kept_and_stop_only_a_command_that_changes_them() {
     let place = Workplace::with_cluster();
     place.append("prod/node1/node.toml", "history = 5\n");
     let edited = place.read("prod/node1/node.toml");
 
-    for _ in 0..2 {
-        let text = place.succeed(&init_line("--name rpc.example.org"));
-        assert!(text.contains("prod/node1/node.toml has been edited, and is kept"), "{text}");
-        assert!(text.contains("edited:    history = 5"), "{text}");
-        assert!(text.contains(r#"generated: http-vhosts = ["rpc.example.org"]"#), "{text}");
-        assert_eq!(place.read("prod/node1/node.toml"), edited);
-        assert!(place.read("prod/node2/node.toml").contains("rpc.example.org"));
-    }
+    let text = place.succeed("cluster add --dir prod --balancer lb=192.0.2.9");
+    assert!(text.contains("prod/node1/node.toml has been edited, and is kept"), "{text}");
+    assert!(text.contains("edited:    history = 5"), "{text}");
+    assert_eq!(place.read("prod/node1/node.toml"), edited);
 
+    let rename = init_line("--name rpc.example.org");
+    place.refuse(&rename, r#"generated: http-vhosts = ["rpc.example.org"]"#);
     fs::remove_file(place.path("prod/node1/node.toml")).unwrap();
-    assert_eq!(place.changes_of(&init_line("--name rpc.example.org")), ["prod/node1/node.toml"]);
+    place.succeed(&rename);
+    assert!(place.read("prod/node1/node.toml").contains("rpc.example.org"));
+
+    place.append("prod/lb/haproxy.cfg", "# mine\n");
+    place.succeed("cluster renew --dir prod");
+    for change in ["add node4=192.0.2.4", "remove node3"] {
+        place.refuse(&format!("cluster {change} --dir prod"), "haproxy.cfg has been edited");
+    }
+}
+
+#[test]
+fn certificates_are_usable_or_the_command_fails() {
+    let place = Workplace::new();
+    let complete = "cluster cert --dir keys --node-id 1,2 --missing";
+    place.succeed(complete);
+    place.refuse("cluster cert --dir keys --node-id 3,0", "at least 1");
+
+    fs::remove_file(place.path("keys/node-2.key")).unwrap();
+    assert_eq!(place.changes_of(complete), ["keys/node-2.key", "keys/node-2.pem"]);
+
+    place.succeed("cluster ca --dir other");
+    fs::copy(place.path("other/ca.key"), place.path("keys/ca.key")).unwrap();
+    place.refuse("cluster cert --dir keys --node-id 1", "is not the key of ca.pem");
+
+    for name in ["keys/ca.key", "keys/ca.pem"] {
+        fs::remove_file(place.path(name)).unwrap();
+    }
+    place.refuse(complete, "its authority keys/ca.pem does not");
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn genesis_is_never_in_memory_as_a_whole() {
+    const GENESIS_MIB: usize = 64;
+    let place = Workplace::new();
+    place.append("genesis.json", &" ".repeat(GENESIS_MIB << 20));
+
+    for line in [
+        format!("cluster init {OPTIONS} node1=192.0.2.1"),
+        "cluster add --dir prod node2=192.0.2.2".to_owned(),
+    ] {
+        let script = format!("ulimit -d {} && exec \"$0\" {line}", GENESIS_MIB << 10);
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-c", &script]).arg(blockraft_command(&[]).get_program());
+        let output = shell.env("RAYON_NUM_THREADS", "1").current_dir(&place.0).output().unwrap();
+        assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+    assert!(place.read("prod/node2/genesis.json") == place.read("genesis.json"));
 }
 
 #[test]

@@ -84,7 +84,9 @@ pub(super) fn run_ca(args: &CertificateAuthorityArgs, format: OutputFormat) -> a
 
 pub(super) fn run_cert(args: &MemberCertificateArgs, format: OutputFormat) -> anyhow::Result<()> {
     let MemberCertificateArgs { dir, node_id, missing, days } = args;
+    ensure!(!node_id.contains(&0), "the node id must be at least 1");
     let issued = if *missing {
+        ensure_authority_of_existing_certificates(dir, node_id)?;
         create_missing_certificates(dir, node_id, *days)?
     } else {
         issue_member_certificates(dir, node_id, *days)?
@@ -112,6 +114,21 @@ pub(super) fn run_cert(args: &MemberCertificateArgs, format: OutputFormat) -> an
     Ok(())
 }
 
+/// Fails if a member has a certificate, but its authority is gone. A new one would not accept it.
+fn ensure_authority_of_existing_certificates(dir: &Path, ids: &[NodeId]) -> anyhow::Result<()> {
+    for id in ids {
+        let MemberTlsFiles { ca, cert, .. } = member_tls_files(dir, *id);
+        ensure!(
+            ca.exists() || !cert.exists(),
+            "{} exists, but its authority {} does not: restore that, or remove all members' \
+             certificates",
+            cert.display(),
+            ca.display()
+        );
+    }
+    Ok(())
+}
+
 /// Returns the TLS files of the given members, after creating any missing certificate and, if
 /// needed, the certificate authority.
 pub(crate) fn create_missing_certificates(
@@ -122,7 +139,10 @@ pub(crate) fn create_missing_certificates(
     if !dir.join(CA_CERT_FILE).exists() {
         create_certificate_authority(dir, DEFAULT_CLUSTER_NAME, AUTO_CERT_VALIDITY_DAYS)?;
     }
-    let is_new = |id: &NodeId| !member_tls_files(dir, *id).cert.exists();
+    let is_new = |id: &NodeId| {
+        let files = member_tls_files(dir, *id);
+        !files.cert.exists() || !files.key.exists()
+    };
     let missing: Vec<NodeId> = ids.iter().copied().filter(is_new).collect();
     issue_member_certificates(dir, &missing, days)?;
     Ok(ids.iter().map(|id| member_tls_files(dir, *id)).collect())
@@ -250,7 +270,6 @@ impl CertificateAuthority {
     pub(super) fn issue(&self, ids: &[NodeId], days: u32) -> anyhow::Result<Vec<MemberTlsFiles>> {
         let mut issued = Vec::new();
         for id in ids {
-            ensure!(*id > 0, "the node id must be at least 1");
             let name = format!("node-{id}");
             let files = member_tls_files(&self.dir, *id);
             let mut params =
@@ -261,6 +280,13 @@ impl CertificateAuthority {
                 vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
             let key = KeyPair::generate()?;
             let cert = params.signed_by(&key, &self.issuer)?;
+            self.check_member(*id, &cert.pem(), &key.serialize_pem()).with_context(|| {
+                format!(
+                    "{} is not the key of {CA_CERT_FILE} (restore the authority from a backup)",
+                    self.dir.join(CA_KEY_FILE).display()
+                )
+            })?;
+
             // Both are written before either is replaced, so that a full disk leaves the old pair.
             let key_file = stage_pem_file(&files.key, &key.serialize_pem(), 0o600)?;
             let cert_file = stage_pem_file(&files.cert, &cert.pem(), 0o644)?;

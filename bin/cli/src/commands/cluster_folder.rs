@@ -7,10 +7,11 @@
 
 mod folder;
 mod generated_files;
+mod genesis_file;
 mod inventory;
 mod machine_files;
 
-use super::{certificates, init};
+use super::certificates;
 use crate::{
     cli::{
         CLUSTER_PORT_DEFAULT, ClusterAddArgs, ClusterCommand, ClusterInitArgs, ClusterRemoveArgs,
@@ -18,12 +19,11 @@ use crate::{
     },
     system::terminal_output::{self, OutputFormat, shell_quote},
 };
-use anyhow::{Context, ensure};
-use blockraft_primitives::{limits::IN_MEMORY_FILE_BYTES_MAX, read_file_content};
-use blockraft_storage::genesis_workspace;
+use anyhow::ensure;
 use folder::ClusterFolder;
+use genesis_file::GenesisFile;
 use inventory::{AccessRules, ClusterInventory, Machine};
-use std::{env, fs, path::Path, process::ExitCode};
+use std::{path::Path, process::ExitCode};
 
 pub(super) use machine_files::INSTALLED_MACHINE_FILE;
 
@@ -45,12 +45,11 @@ fn run_init(args: ClusterInitArgs, format: OutputFormat) -> anyhow::Result<()> {
         clients: args.clients.into_iter().collect(),
         operators: args.operators.into_iter().collect(),
     };
-    let genesis = read_genesis_bytes(&args.genesis)?;
 
     let mut folder = if ClusterFolder::exists(&args.dir) {
         let mut folder = ClusterFolder::open(&args.dir)?;
         ensure!(
-            folder.genesis() == genesis,
+            folder.genesis().has_content_of(&args.genesis)?,
             "{} is the folder of a cluster with another genesis file: give its genesis.json as \
              --genesis, or choose another --dir for a new cluster",
             args.dir.display()
@@ -60,10 +59,8 @@ fn run_init(args: ClusterInitArgs, format: OutputFormat) -> anyhow::Result<()> {
         folder
     } else {
         let inventory = ClusterInventory::new(access, &args.machines)?;
-        let workspace = genesis_workspace(&env::temp_dir());
-        let parsed = init::parse_genesis_file(&args.genesis, &mut genesis.as_slice(), workspace)?;
-        init::check_genesis_json_keys(&parsed)?;
-        ClusterFolder::create(&args.dir, inventory, genesis)?
+        let genesis = GenesisFile::open_for_new_chain(&args.genesis)?;
+        ClusterFolder::create(&args.dir, inventory, &genesis)?
     };
     let changed = folder.save(MEMBER_CERT_DAYS_DEFAULT)?;
 
@@ -81,13 +78,6 @@ fn run_init(args: ClusterInitArgs, format: OutputFormat) -> anyhow::Result<()> {
     ];
     print_summary(&folder, &changed, &steps, format);
     Ok(())
-}
-
-/// Returns the unpacked content of a genesis file.
-fn read_genesis_bytes(path: &Path) -> anyhow::Result<Vec<u8>> {
-    let unreadable = || format!("cannot read genesis file {}", path.display());
-    let file = fs::File::open(path).with_context(unreadable)?;
-    read_file_content(file, IN_MEMORY_FILE_BYTES_MAX).with_context(unreadable)
 }
 
 fn run_add(args: &ClusterAddArgs, format: OutputFormat) -> anyhow::Result<()> {

@@ -2,6 +2,7 @@
 
 use super::{
     generated_files::GeneratedFileRecords,
+    genesis_file::{GenesisFile, hash_stream},
     inventory::ClusterInventory,
     machine_files::{self, MemberCredentials},
 };
@@ -13,7 +14,7 @@ use crate::{
 use alloy_primitives::keccak256;
 use anyhow::{Context, bail, ensure};
 use blockraft_primitives::NodeId;
-use blockraft_storage::{create_dirs_durably, write_file_durably};
+use blockraft_storage::{AtomicFileWriter, create_dirs_durably, write_file_durably};
 use std::{
     collections::BTreeMap,
     fs::{self, File, TryLockError},
@@ -31,7 +32,7 @@ pub(super) struct ClusterFolder {
     pub(super) inventory: ClusterInventory,
     /// The inventory on disk; `None` in a new folder.
     saved_inventory: Option<ClusterInventory>,
-    genesis: Vec<u8>,
+    genesis: GenesisFile,
     authority: CertificateAuthority,
     _lock: File,
 }
@@ -46,9 +47,9 @@ impl ClusterFolder {
     pub(super) fn create(
         path: &Path,
         mut inventory: ClusterInventory,
-        genesis: Vec<u8>,
+        genesis: &GenesisFile,
     ) -> anyhow::Result<Self> {
-        ensure_unused(path, &inventory, &genesis)?;
+        ensure_unused(path, &inventory, genesis)?;
         create_dirs_durably(path).with_context(|| format!("cannot create {}", path.display()))?;
         let lock = lock_folder(path)?;
 
@@ -61,11 +62,16 @@ impl ClusterFolder {
             )?;
         }
         let authority = load_authority(path)?;
-        if !path.join(GENESIS_FILE).exists() {
-            write_file_durably(&path.join(GENESIS_FILE), &genesis)?;
+        let genesis_path = path.join(GENESIS_FILE);
+        if !genesis_path.exists() {
+            let unwritable = || format!("cannot write {}", genesis_path.display());
+            let mut copy = AtomicFileWriter::create(&genesis_path)?;
+            genesis.copy_to(&mut copy).with_context(unwritable)?;
+            copy.publish()?;
         }
+        let genesis = GenesisFile::open(&genesis_path)?;
 
-        inventory.genesis_hash = keccak256(&genesis);
+        inventory.genesis_hash = genesis.hash;
         inventory.authorities = authority.fingerprints();
         inventory.id = keccak256(format!("{}{}", authority.pem(), toml::to_string(&inventory)?));
         let path = path.to_owned();
@@ -86,10 +92,9 @@ impl ClusterFolder {
             .with_context(|| format!("cannot use {}", inventory_path.display()))?;
 
         let genesis_path = path.join(GENESIS_FILE);
-        let genesis = fs::read(&genesis_path)
-            .with_context(|| format!("cannot read {}", genesis_path.display()))?;
+        let genesis = GenesisFile::open(&genesis_path)?;
         ensure!(
-            keccak256(&genesis) == saved.genesis_hash,
+            genesis.hash == saved.genesis_hash,
             "{} is not the genesis of this cluster: restore it from a machine's folder",
             genesis_path.display()
         );
@@ -119,7 +124,7 @@ impl ClusterFolder {
         &self.path
     }
 
-    pub(super) fn genesis(&self) -> &[u8] {
+    pub(super) fn genesis(&self) -> &GenesisFile {
         &self.genesis
     }
 
@@ -134,7 +139,9 @@ impl ClusterFolder {
         let records = GeneratedFileRecords::read(&self.path)?;
         let credentials = self.read_credentials()?;
         let ca = self.authority.pem();
-        records.check(&machine_files::render(&self.inventory, &self.genesis, ca, &credentials)?)?;
+        let files = machine_files::render(&self.inventory, &self.genesis, ca, &credentials)?;
+        let saved = self.saved_inventory.as_ref().unwrap_or(&self.inventory);
+        records.check(&files, &machine_files::render_settings(saved)?)?;
         if is_changed {
             self.write_inventory()?;
         }
@@ -197,7 +204,11 @@ impl ClusterFolder {
 
 /// Fails if a folder without an inventory has files that a new cluster would take over. They may
 /// be those of a cluster that is running, which must not be founded again.
-fn ensure_unused(path: &Path, inventory: &ClusterInventory, genesis: &[u8]) -> anyhow::Result<()> {
+fn ensure_unused(
+    path: &Path,
+    inventory: &ClusterInventory,
+    genesis: &GenesisFile,
+) -> anyhow::Result<()> {
     let mut used: Vec<_> = inventory.machines().map(|it| path.join(it.host.as_str())).collect();
     used.extend(
         [machine_files::HOSTS_FILE, machine_files::PROMETHEUS_FILE].map(|it| path.join(it)),
@@ -207,7 +218,8 @@ fn ensure_unused(path: &Path, inventory: &ClusterInventory, genesis: &[u8]) -> a
             used.push(entry.path());
         }
     }
-    if fs::read(path.join(GENESIS_FILE)).is_ok_and(|found| found != genesis) {
+    let found_hash = File::open(path.join(GENESIS_FILE)).and_then(hash_stream);
+    if found_hash.is_ok_and(|hash| hash != genesis.hash) {
         used.push(path.join(GENESIS_FILE));
     }
 

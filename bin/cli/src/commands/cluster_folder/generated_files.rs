@@ -1,16 +1,16 @@
 //! Updates generated files, and never replaces one that the operator has edited. An edit is
 //! recognised by the recorded hash of the content that was generated last.
 
+use super::genesis_file::{GenesisFile, hash_stream};
 use crate::system::terminal_output::{self, escape_for_terminal};
 use alloy_primitives::{B256, keccak256};
 use anyhow::{Context, ensure};
 use blockraft_primitives::decode_text;
 use blockraft_storage::{AtomicFileWriter, sync_dir, write_file_durably};
 use std::{
-    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
-    fs::{self, DirBuilder, Permissions},
-    io::ErrorKind,
+    fs::{self, DirBuilder, File, Permissions},
+    io::{self, ErrorKind, Write},
     os::unix::fs::{DirBuilderExt, PermissionsExt},
     path::{Component, Path, PathBuf},
 };
@@ -23,14 +23,21 @@ const SHOWN_LINE_COUNT_MAX: usize = 10;
 pub(super) struct GeneratedFile<'a> {
     /// The path relative to the cluster's folder.
     pub(super) path: String,
-    pub(super) content: Cow<'a, [u8]>,
+    pub(super) content: GeneratedContent<'a>,
     pub(super) kind: GeneratedFileKind,
+}
+
+/// The content of a generated file.
+pub(super) enum GeneratedContent<'a> {
+    Text(String),
+    /// A copy of the genesis, which may be too large for memory.
+    Genesis(&'a GenesisFile),
 }
 
 /// The purpose of a file, which decides its mode and the treatment of edits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum GeneratedFileKind {
-    /// Settings that the operator may edit. An edited file is kept even if it is outdated.
+    /// Settings that the operator may edit. An edited file stops only a command that changes it.
     Settings,
     /// Rules that would lock a machine out, or found a chain again, if they were outdated.
     Rules,
@@ -51,15 +58,23 @@ enum FileState {
     Current,
     /// The file is missing, or has the content that was generated before.
     Replaceable,
-    /// The file was edited, and has this content.
-    Edited(Vec<u8>),
+    Edited,
+}
+
+impl GeneratedContent<'_> {
+    fn hash(&self) -> B256 {
+        match self {
+            Self::Text(text) => keccak256(text),
+            Self::Genesis(genesis) => genesis.hash,
+        }
+    }
 }
 
 impl GeneratedFileRecords {
     pub(super) fn read(folder: &Path) -> anyhow::Result<Self> {
         let path = folder.join(RECORDS_FILE);
         let damaged = || format!("{} is damaged: restore it from a backup", path.display());
-        let hashes: BTreeMap<String, Vec<B256>> = match read_if_exists(&path)? {
+        let hashes: BTreeMap<String, Vec<B256>> = match if_exists(&path, fs::read(&path))? {
             Some(bytes) => serde_json::from_slice(&bytes).with_context(damaged)?,
             None => BTreeMap::new(),
         };
@@ -70,19 +85,30 @@ impl GeneratedFileRecords {
         Ok(Self { folder: folder.to_owned(), hashes })
     }
 
-    /// Fails if a file has been edited, and must change now.
-    pub(super) fn check(&self, files: &[GeneratedFile<'_>]) -> anyhow::Result<()> {
-        for file in files.iter().filter(|file| file.kind != GeneratedFileKind::Settings) {
-            if let FileState::Edited(found) = self.state_of(file)? {
-                let recorded = self.hashes.get(&file.path).and_then(|hashes| hashes.last());
-                ensure!(
-                    recorded == Some(&keccak256(&file.content)),
-                    "{} has been edited, and must change now: move it away, repeat this command, \
-                     and make the edit again{}",
-                    self.folder.join(&file.path).display(),
-                    describe_difference(file, &found)
-                );
-            }
+    /// Fails if a file has been edited, and must change now. `earlier_settings` are the settings as
+    /// generated before this command, so that a new release's wording alone stops no command.
+    pub(super) fn check(
+        &self,
+        files: &[GeneratedFile<'_>],
+        earlier_settings: &BTreeMap<String, String>,
+    ) -> anyhow::Result<()> {
+        for file in files {
+            let earlier_hash = if file.kind == GeneratedFileKind::Settings {
+                let Some(earlier) = earlier_settings.get(&file.path) else { continue };
+                Some(keccak256(earlier))
+            } else {
+                self.hashes.get(&file.path).and_then(|hashes| hashes.last()).copied()
+            };
+
+            let must_change = earlier_hash != Some(file.content.hash());
+            let path = self.folder.join(&file.path);
+            ensure!(
+                !(must_change && matches!(self.state_of(file)?, FileState::Edited)),
+                "{} has been edited, and must change now: move it away, repeat this command, and \
+                 make the edit again{}",
+                path.display(),
+                describe_difference(file, &path)
+            );
         }
         Ok(())
     }
@@ -94,7 +120,7 @@ impl GeneratedFileRecords {
         let mut both = self.hashes.clone();
         let mut hashes = BTreeMap::new();
         for file in files {
-            let hash = keccak256(&file.content);
+            let hash = file.content.hash();
             let recorded = both.entry(file.path.clone()).or_default();
             recorded.retain(|earlier| *earlier != hash);
             recorded.push(hash);
@@ -112,8 +138,8 @@ impl GeneratedFileRecords {
                         .with_context(|| format!("cannot write {}", path.display()))?;
                     changed.push(file.path.clone());
                 }
-                FileState::Edited(found) => {
-                    let difference = describe_difference(file, &found);
+                FileState::Edited => {
+                    let difference = describe_difference(file, &path);
                     terminal_output::print_warning(&format!(
                         "{} has been edited, and is kept{difference}",
                         path.display()
@@ -142,16 +168,21 @@ impl GeneratedFileRecords {
 
     fn state_of(&self, file: &GeneratedFile<'_>) -> anyhow::Result<FileState> {
         let recorded = self.hashes.get(&file.path).map(Vec::as_slice).unwrap_or_default();
-        Ok(match read_if_exists(&self.folder.join(&file.path))? {
-            Some(found) if found == *file.content => FileState::Current,
-            Some(found) if !recorded.contains(&keccak256(&found)) => FileState::Edited(found),
+        Ok(match hash_if_exists(&self.folder.join(&file.path))? {
+            Some(found) if found == file.content.hash() => FileState::Current,
+            Some(found) if !recorded.contains(&found) => FileState::Edited,
             _ => FileState::Replaceable,
         })
     }
 }
 
-fn read_if_exists(path: &Path) -> anyhow::Result<Option<Vec<u8>>> {
-    match fs::read(path) {
+fn hash_if_exists(path: &Path) -> anyhow::Result<Option<B256>> {
+    if_exists(path, File::open(path).and_then(hash_stream))
+}
+
+/// Converts the result of reading a file, so that a missing file is `None`.
+fn if_exists<T>(path: &Path, result: io::Result<T>) -> anyhow::Result<Option<T>> {
+    match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some).with_context(|| format!("cannot read {}", path.display())),
     }
@@ -168,15 +199,19 @@ fn write_file(path: &Path, file: &GeneratedFile<'_>) -> anyhow::Result<()> {
         GeneratedFileKind::Script => 0o755,
         GeneratedFileKind::Settings | GeneratedFileKind::Rules | GeneratedFileKind::Data => 0o644,
     };
-    let writer = AtomicFileWriter::create_with_mode(path, mode)?;
+    let mut writer = AtomicFileWriter::create_with_mode(path, mode)?;
     writer.set_permissions(Permissions::from_mode(mode))?;
-    Ok(writer.with_content(&file.content)?.publish()?)
+    match &file.content {
+        GeneratedContent::Text(text) => writer.write_all(text.as_bytes())?,
+        GeneratedContent::Genesis(genesis) => genesis.copy_to(&mut writer)?,
+    }
+    Ok(writer.publish()?)
 }
 
 /// Deletes a file of a former machine, and its folder with the last one. Returns whether it did.
 fn delete_unless_edited(path: &Path, generated_hashes: &[B256]) -> anyhow::Result<bool> {
-    let Some(found) = read_if_exists(path)? else { return Ok(false) };
-    if !generated_hashes.contains(&keccak256(found)) {
+    let Some(found) = hash_if_exists(path)? else { return Ok(false) };
+    if !generated_hashes.contains(&found) {
         terminal_output::print_warning(&format!(
             "{} is no longer needed, but has been edited, and is kept",
             path.display()
@@ -194,12 +229,15 @@ fn delete_unless_edited(path: &Path, generated_hashes: &[B256]) -> anyhow::Resul
 }
 
 /// Lists the lines that only the edited or only the generated content has, each after a line break.
-fn describe_difference(file: &GeneratedFile<'_>, found: &[u8]) -> String {
+fn describe_difference(file: &GeneratedFile<'_>, path: &Path) -> String {
+    let GeneratedContent::Text(generated) = &file.content else { return String::new() };
     if matches!(file.kind, GeneratedFileKind::Data | GeneratedFileKind::Key) {
         return String::new();
     }
 
-    let [edited, generated] = [found, &*file.content].map(|it| decode_text(it).unwrap_or_default());
+    let found = fs::read(path).unwrap_or_default();
+    let [edited, generated] =
+        [&found[..], generated.as_bytes()].map(|it| decode_text(it).unwrap_or_default());
     let mut text = String::new();
     for (label, own, other) in
         [("edited:", &edited, &generated), ("generated:", &generated, &edited)]

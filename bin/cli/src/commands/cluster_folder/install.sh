@@ -75,7 +75,7 @@ each_file() {
     "$1" "$staging/nftables.conf" $units/nftables.service.d/blockraft.conf rules ""
     if [ "$role" = balancer ]; then
         "$1" "$staging/service.conf" $units/haproxy.service.d/blockraft.conf rules ""
-        "$1" haproxy.cfg /etc/haproxy/haproxy.cfg settings haproxy
+        "$1" haproxy.cfg /etc/haproxy/haproxy.cfg rules haproxy
         return
     fi
     "$1" "$staging/service.conf" $units/blockraft.service.d/blockraft.conf rules blockraft

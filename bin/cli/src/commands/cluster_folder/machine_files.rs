@@ -5,7 +5,8 @@
 //! members.
 
 use super::{
-    generated_files::{GeneratedFile, GeneratedFileKind},
+    generated_files::{GeneratedContent, GeneratedFile, GeneratedFileKind},
+    genesis_file::GenesisFile,
     inventory::{ClusterInventory, Machine, MemberMachine, RAFT_PORT, RPC_PORT},
 };
 use crate::{
@@ -15,7 +16,6 @@ use crate::{
 };
 use blockraft_primitives::NodeId;
 use std::{
-    borrow::Cow,
     collections::BTreeMap,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
@@ -44,25 +44,24 @@ pub(super) struct MemberCredentials {
 /// member.
 pub(super) fn render<'a>(
     inventory: &ClusterInventory,
-    genesis: &'a [u8],
-    ca: &'a str,
-    credentials: &'a BTreeMap<NodeId, MemberCredentials>,
+    genesis: &'a GenesisFile,
+    ca: &str,
+    credentials: &BTreeMap<NodeId, MemberCredentials>,
 ) -> anyhow::Result<Vec<GeneratedFile<'a>>> {
-    use GeneratedFileKind::{Data, Key, Rules, Script, Settings};
+    use GeneratedContent::{Genesis, Text};
+    use GeneratedFileKind::{Data, Key, Rules, Script};
 
     let mut files = Vec::new();
     for member in &inventory.members {
         let MemberCredentials { cert, key } = &credentials[&member.id];
         let own = [
-            ("install", Script, INSTALL_SCRIPT.as_bytes().into()),
-            ("machine.env", Rules, owned(member_variables(inventory, member))),
-            ("firewall.nft", Rules, owned(member_firewall(inventory))),
-            ("node.toml", Settings, owned(node_config(inventory)?)),
-            ("forward.env", Settings, owned(forwarder_config(inventory))),
-            ("genesis.json", Data, genesis.into()),
-            ("ca.pem", Data, ca.as_bytes().into()),
-            ("node.pem", Data, cert.as_bytes().into()),
-            ("node.key", Key, key.as_bytes().into()),
+            ("install", Script, Text(INSTALL_SCRIPT.to_owned())),
+            ("machine.env", Rules, Text(member_variables(inventory, member))),
+            ("firewall.nft", Rules, Text(member_firewall(inventory))),
+            ("genesis.json", Data, Genesis(genesis)),
+            ("ca.pem", Data, Text(ca.to_owned())),
+            ("node.pem", Data, Text(cert.clone())),
+            ("node.key", Key, Text(key.clone())),
         ];
         for (name, kind, content) in own {
             let path = format!("{}/{name}", member.machine.host);
@@ -72,10 +71,9 @@ pub(super) fn render<'a>(
 
     for balancer in &inventory.balancers {
         let own = [
-            ("install", Script, INSTALL_SCRIPT.as_bytes().into()),
-            ("machine.env", Rules, owned(machine_variables(inventory, balancer, "balancer"))),
-            ("firewall.nft", Rules, owned(balancer_firewall(inventory))),
-            ("haproxy.cfg", Settings, owned(haproxy_config(inventory))),
+            ("install", Script, Text(INSTALL_SCRIPT.to_owned())),
+            ("machine.env", Rules, Text(machine_variables(inventory, balancer, "balancer"))),
+            ("firewall.nft", Rules, Text(balancer_firewall(inventory))),
         ];
         for (name, kind, content) in own {
             files.push(GeneratedFile { path: format!("{}/{name}", balancer.host), content, kind });
@@ -83,16 +81,27 @@ pub(super) fn render<'a>(
     }
 
     let hosts = inventory.machines().map(|machine| format!("{}\n", machine.host)).collect();
-    for (name, kind, text) in
-        [(HOSTS_FILE, Rules, hosts), (PROMETHEUS_FILE, Settings, prometheus_config(inventory))]
-    {
-        files.push(GeneratedFile { path: name.to_owned(), content: owned(text), kind });
+    files.push(GeneratedFile { path: HOSTS_FILE.to_owned(), content: Text(hosts), kind: Rules });
+    for (path, text) in render_settings(inventory)? {
+        files.push(GeneratedFile { path, content: Text(text), kind: GeneratedFileKind::Settings });
     }
     Ok(files)
 }
 
-fn owned<'a>(text: String) -> Cow<'a, [u8]> {
-    text.into_bytes().into()
+/// Returns the text of the files that the operator may edit, by path.
+pub(super) fn render_settings(
+    inventory: &ClusterInventory,
+) -> anyhow::Result<BTreeMap<String, String>> {
+    let mut files = BTreeMap::from([(PROMETHEUS_FILE.to_owned(), prometheus_config(inventory))]);
+    for member in &inventory.members {
+        let host = &member.machine.host;
+        files.insert(format!("{host}/node.toml"), node_config(inventory)?);
+        files.insert(format!("{host}/forward.env"), forwarder_config(inventory));
+    }
+    for balancer in &inventory.balancers {
+        files.insert(format!("{}/haproxy.cfg", balancer.host), haproxy_config(inventory));
+    }
+    Ok(files)
 }
 
 /// Returns the variables by which `install` recognises the machine and the cluster.
@@ -230,7 +239,8 @@ fn port_set(ports: &[u16]) -> String {
 }
 
 /// Adapts the shipped HAProxy file: each line about its first server is repeated for every
-/// forwarder. It listens on the forwarders' port, so that clients keep their URL.
+/// forwarder. It listens on the forwarders' port, so that clients keep their URL. A server's `id`
+/// decides which clients it gets, so it is the node id, which outlasts changes of the others.
 fn haproxy_config(inventory: &ClusterInventory) -> String {
     let mut text = "# HAProxy before the forwarders: a client stays at one while that is ready.\n\
                     # For HTTPS, append `ssl crt FILE` to the line `bind`.\n"
@@ -243,13 +253,13 @@ fn haproxy_config(inventory: &ClusterInventory) -> String {
             let option = if inventory.uses_ipv6() { " v4v6" } else { "" };
             text += &format!("  bind {address}:{CLUSTER_PORT_DEFAULT}{option}\n");
         } else if line.contains("node1") {
-            for (server_id, member) in (1..).zip(&inventory.members) {
+            for member in &inventory.members {
                 // HAProxy does not start while a name cannot be looked up.
                 let address = SocketAddr::new(member.machine.addresses[0], CLUSTER_PORT_DEFAULT);
                 text += &line
                     .replace("node1", &format!("node{}", member.id))
-                    .replace(" eq 1 ", &format!(" eq {server_id} "))
-                    .replace("127.0.0.1:8545", &address.to_string());
+                    .replace(" eq 1 ", &format!(" eq {} ", member.id))
+                    .replace("127.0.0.1:8545 id 1", &format!("{address} id {}", member.id));
                 text += "\n";
             }
         } else if !line.contains("node2") && !line.contains("node3") {
