@@ -2,6 +2,7 @@
 //! it to the log. The first leader that reaches all members logs the settings of its genesis file.
 
 mod cluster_settings;
+mod hardfork_contracts;
 mod unsupported_settings;
 mod zero_gas_price;
 
@@ -34,6 +35,7 @@ use blockraft_replica::AppliedEntryResult;
 use blockraft_upstream::UpstreamClient;
 use bytes::Bytes;
 use futures::{FutureExt, future::join_all};
+use hardfork_contracts::with_required_contracts;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
@@ -331,7 +333,15 @@ impl SettingsService {
                 request.changes_allowlists() && settings.stored_form().genesis.is_none();
             let content = match settings.prepare_change(request, &head) {
                 _ if needs_genesis => SettingsEntryContent::Genesis(self.genesis_options()),
-                Ok(change) => SettingsEntryContent::Change(self.with_hardfork_time(change, &head)),
+                Ok(change) => {
+                    let change = self.with_hardfork_time(change, &head);
+                    match with_required_contracts(store, self.block_producer(), change) {
+                        Ok(change) => SettingsEntryContent::Change(change),
+                        Err(reason) => {
+                            return Ok(SettingsCommandResponse::Refused(reason.to_string()));
+                        }
+                    }
+                }
                 Err(SettingsError::Allowlist { list, error }) => {
                     return Ok(SettingsCommandResponse::Allowlist { list: list.to_owned(), error });
                 }

@@ -9,8 +9,11 @@ use blockraft_primitives::StateReader;
 use blockraft_storage::Store;
 
 /// Logs a warning for each missing system contract, because other clients reject every block
-/// without it.
+/// without it. There is none if the next block installs them.
 pub(crate) fn warn_of_missing_system_contracts(store: &Store) -> Result<(), ChainError> {
+    if store.settings().spec().installs_system_contracts_at(store.head().number + 1) {
+        return Ok(());
+    }
     for address in missing_system_contracts(store)? {
         tracing::warn!(
             %address,

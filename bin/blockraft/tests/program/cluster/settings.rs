@@ -198,7 +198,7 @@ async fn running_chain_activates_a_scheduled_hardfork() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_chain_mines_one_block_at_a_hardfork_and_reports_missing_system_contracts() {
+async fn idle_chain_mines_one_block_at_a_hardfork_and_installs_missing_system_contracts() {
     let dir = tempfile::tempdir().unwrap();
     let mut genesis: Value =
         serde_json::from_str(include_str!("../../../../../genesis/dev.json")).unwrap();
@@ -210,6 +210,10 @@ async fn idle_chain_mines_one_block_at_a_hardfork_and_reports_missing_system_con
     let net = Devnet::start(&dir.path().join("chain"), &flags);
     let client = net.nodes[1].client();
 
+    let late = ["set", "--fork", "amsterdam=9999999999", "--from-block", "9"];
+    let refusal = run_settings_command(&net.nodes[0].datadir, &late).unwrap_err();
+    assert!(refusal.contains("without `--from-block`"), "{refusal}");
+
     let activation_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 2;
     let hardfork = format!("amsterdam={activation_time}");
     let set = run_settings_command(&net.nodes[0].datadir, &["set", "--fork", &hardfork]).unwrap();
@@ -219,6 +223,10 @@ async fn idle_chain_mines_one_block_at_a_hardfork_and_reports_missing_system_con
     })
     .await;
     assert_eq!(first["number"], "0x1");
+    for contract in set["missingContracts"].as_array().unwrap() {
+        let code = rpc_call(&client, "eth_getCode", vec![contract.clone(), json!("0x1")]).await;
+        assert_ne!(code.unwrap(), "0x");
+    }
     let request =
         json!({ "from": net.keys[0].address(), "to": Address::repeat_byte(0x77), "value": "0x1" });
     assert_eq!(
