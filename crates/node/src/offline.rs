@@ -15,6 +15,7 @@ mod cluster_recovery;
 mod cluster_restore;
 mod datadir_reset;
 mod error;
+mod log_catch_up;
 mod old_cluster_check;
 mod repair_from_peer;
 mod retired_generation_backup;
@@ -35,6 +36,7 @@ pub use cluster_recovery::{
 pub use cluster_restore::{RestoredCluster, count_members};
 pub use datadir_reset::reset_to_genesis;
 pub use error::OfflineError;
+pub use log_catch_up::catch_up_with_log;
 pub use old_cluster_check::RunningClusterPolicy;
 pub use repair_from_peer::{RepairSourcePeer, repair_state_from_peer};
 pub use retired_generation_backup::{RetiredGenerationBackup, back_up_retired_generation};

@@ -57,9 +57,8 @@ pub fn summarize_member_log(
 /// behind acknowledgements.
 pub fn read_committed_index(log: &dyn RaftLogDevice) -> Result<Option<u64>, StorageError> {
     let mark = log.read_committed().map(|bytes| decode_postcard::<LogId>(&bytes)).transpose();
-    Ok(mark
-        .map_err(|error| corruption_error("the Raft log's commit marker", &error))?
-        .map(|id| id.index))
+    let mark = mark.map_err(|error| corruption_error("the Raft log's commit marker", &error))?;
+    Ok(mark.map(|id| id.index).max(log.read_commit_hint()))
 }
 
 /// Returns the membership at the applied position.

@@ -26,6 +26,7 @@
 //! RESTORED        the backup that the chain was restored from, until a client has used the
 //!                 chain; JSON
 //! ADDRESSES       the addresses that a cluster of several members has had; JSON
+//! RETENTION       the number of blocks whose state the last run retained, or `full`
 //! init.tmp/       an `init` that has not finished
 //! operator.sock   where a running node takes commands; not a file of this crate
 //! ```
@@ -242,9 +243,11 @@ impl DataDir {
                 return Ok(rules);
             }
             ClusterGenesis::from_stored_json_without_accounts(&file, state_root).or_else(|error| {
-                // Damage among the accounts leaves the rules readable.
-                let text = read_text_around_allocation(&file);
-                let rules = text.and_then(|text| {
+                // Damage among the accounts leaves the rules readable. Otherwise their copy serves.
+                // The check of the accounts reports the damage in both cases.
+                let texts =
+                    [read_text_around_allocation(&file), self.recorded_rules_text(state_root)];
+                let rules = texts.into_iter().flatten().find_map(|text| {
                     ClusterGenesis::from_stored_json_without_accounts(text.as_bytes(), state_root)
                         .ok()
                 });

@@ -38,6 +38,7 @@ mod serial_reexecution;
 mod settings;
 mod split_brain;
 mod state_transfer;
+mod stopped_directories;
 mod submission_patterns;
 mod test_methods;
 mod transaction_timeline;

@@ -31,7 +31,8 @@ pub(crate) struct ImportChainArgs {
     #[arg(long, env = "BLOCKRAFT_THREADS", value_parser = parse_thread_count)]
     pub(crate) threads: Option<usize>,
     /// Number of recent blocks whose state is kept, or `full` for all. This also limits the depth
-    /// of a reorganisation during the import.
+    /// of a reorganisation during the import. Defaults to 100000, or to the value of the
+    /// directory's last run if that is longer.
     #[arg(long, env = "BLOCKRAFT_HISTORY", value_parser = parse_retention)]
     pub(crate) history: Option<BlockRetention>,
     /// Memory limit of the state trie, in MiB. Defaults to a quarter of the machine's or

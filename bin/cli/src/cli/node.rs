@@ -146,7 +146,8 @@ pub(crate) struct NodeArgs {
     /// without downloading the whole state. Defaults to 10000.
     #[arg(long, env = "BLOCKRAFT_RAFT_LOG_ENTRIES_KEPT")]
     pub(crate) raft_log_entries_kept: Option<u64>,
-    /// Number of recent blocks whose state can be queried, or `full` for all. Defaults to 100000.
+    /// Number of recent blocks whose state can be queried, or `full` for all. Defaults to
+    /// 100000, or to the value of the directory's last run if that is longer.
     #[arg(long, env = "BLOCKRAFT_HISTORY", value_parser = parse_retention)]
     pub(crate) history: Option<BlockRetention>,
     /// Number of recent blocks to keep with their receipts and logs, or `full` for all. Defaults to

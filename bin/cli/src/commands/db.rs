@@ -4,16 +4,17 @@
 use crate::{
     cli::{DbArgs, DbCommand, DbRepairArgs},
     system::{
+        datadir,
         progress_bar::copy_progress_printer,
         runtimes::create_runtime,
         terminal_output::{self, OutputFormat},
     },
 };
 use blockraft_node::offline::{
-    self, DataCorruptionReport, MaintenanceStore, MdbxEnvironmentSize, ShardRebuildSource,
-    StateRepairReport, StateScrubProgress, StateScrubReport, StoreOptions,
+    self, DataCorruptionReport, MaintenanceStore, MdbxEnvironmentSize, OfflineError,
+    ShardRebuildSource, StateRepairReport, StateScrubProgress, StateScrubReport, StoreOptions,
 };
-use blockraft_storage::StorageError;
+use blockraft_storage::{StorageError, Store};
 use std::{
     cell::Cell,
     fmt::Write as _,
@@ -32,12 +33,12 @@ const PARTITIONS_PER_PROGRESS_LINE: usize = 32;
 /// Runs a `db` subcommand. Errors are printed here, because they have their own exit code.
 pub(crate) fn run(command: DbCommand, format: OutputFormat) -> ExitCode {
     let result = match command {
-        DbCommand::Stats(args) => run_stats(&args, format),
-        DbCommand::Check(args) => run_check(&args, format),
-        DbCommand::Scrub(args) => run_scrub(&args, format),
+        DbCommand::Stats(args) => inspect_database(&args, |store| run_stats(store, format)),
+        DbCommand::Check(args) => inspect_database(&args, |store| Ok(run_check(store, format))),
+        DbCommand::Scrub(args) => inspect_database(&args, |store| run_scrub(store, format)),
         DbCommand::Repair(args) => run_repair(&args, format),
         DbCommand::Compact(args) => run_compact(&args, format),
-        DbCommand::Retired(args) => super::retired_generations::run(args, format).map(|()| true),
+        DbCommand::Retired(args) => super::retired_generations::run(args, format),
     };
     match result {
         Ok(true) => ExitCode::SUCCESS,
@@ -49,9 +50,35 @@ pub(crate) fn run(command: DbCommand, format: OutputFormat) -> ExitCode {
     }
 }
 
-fn open_for_maintenance(args: &DbArgs) -> anyhow::Result<MaintenanceStore> {
+/// Runs `inspect` on a database that has the committed blocks of its Raft log, and returns whether
+/// it is intact. A damaged database is inspected as it is.
+fn inspect_database(
+    args: &DbArgs,
+    inspect: impl FnOnce(&mut MaintenanceStore) -> anyhow::Result<bool>,
+) -> anyhow::Result<bool> {
     build_thread_pool(args)?;
-    MaintenanceStore::open(&args.datadir, StoreOptions::default()).map_err(explain_locked_datadir)
+    let open = || MaintenanceStore::open(&args.datadir, StoreOptions::default());
+    let mut maintenance = open().map_err(explain_locked_datadir)?;
+    let applied = maintenance.applied_position().position.map(|position| position.index);
+    let is_behind_log = maintenance.raft_log().bounds()?.last > applied;
+    if !is_behind_log || !maintenance.quick_damage_check().is_empty() {
+        return inspect(&mut maintenance);
+    }
+
+    drop(maintenance);
+    let caught_up = Store::open(&args.datadir)
+        .map_err(anyhow::Error::new)
+        .and_then(|store| datadir::catch_up_with_log(&store));
+    let is_intact = inspect(&mut datadir::retry_while_locked(open)?)?;
+
+    let Err(error) = caught_up else { return Ok(is_intact) };
+    let is_unconfirmed =
+        matches!(error.downcast_ref(), Some(OfflineError::UnconfirmedEntries { .. }));
+    if is_intact && !is_unconfirmed {
+        return Err(error.context("the result lacks the last entries of the Raft log"));
+    }
+    terminal_output::print_warning(&format!("{error:#}"));
+    Ok(is_intact)
 }
 
 /// Reports damage of the genesis file that the member starts with, and that is therefore no error.
@@ -90,8 +117,7 @@ fn run_compact(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-fn run_stats(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
-    let maintenance = open_for_maintenance(args)?;
+fn run_stats(maintenance: &MaintenanceStore, format: OutputFormat) -> anyhow::Result<bool> {
     let sizes = maintenance.environment_sizes();
     let snapshots = maintenance.legacy_snapshot_paths()?;
     match format {
@@ -147,9 +173,8 @@ fn format_sizes_table(block: u64, sizes: &[MdbxEnvironmentSize], snapshots: usiz
     out
 }
 
-fn run_check(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
-    let maintenance = open_for_maintenance(args)?;
-    print_first_state_warning(&maintenance);
+fn run_check(maintenance: &MaintenanceStore, format: OutputFormat) -> bool {
+    print_first_state_warning(maintenance);
     let damage = maintenance.quick_damage_check();
     match format {
         OutputFormat::Json => terminal_output::print_json(&serde_json::json!({
@@ -164,13 +189,12 @@ fn run_check(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
         )),
         OutputFormat::Text => terminal_output::print_result(&format_damage_list(&damage)),
     }
-    Ok(damage.is_empty())
+    damage.is_empty()
 }
 
-fn run_scrub(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
-    let mut maintenance = open_for_maintenance(args)?;
-    let mut report = scrub_state_and_locate_damage(&mut maintenance)?;
-    let mut found = scrub_blocks(&maintenance)?;
+fn run_scrub(maintenance: &mut MaintenanceStore, format: OutputFormat) -> anyhow::Result<bool> {
+    let mut report = scrub_state_and_locate_damage(maintenance)?;
+    let mut found = scrub_blocks(maintenance)?;
     found.retain(|new| !report.damage.iter().any(|d| (d.table, d.block) == (new.table, new.block)));
     report.damage.extend(found);
     print_scrub_report(&report, format);

@@ -23,11 +23,12 @@ use std::{
 pub(crate) fn run(args: ExportChainArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     start_logging();
     let (_copy, store) = open_store_for_export(&args)?;
+    catch_up_for_range(&store, args.to)?;
     let blocks = resolve_export_range(&store, args.from, args.to)?;
     let from = *blocks.start();
     let to = *blocks.end();
     let count = to - from + 1;
-    let to_stdout = args.out == Path::new("-");
+    let to_stdout = output_file::is_standard_output(&args.out);
     let mut progress = BlockProgressDisplay::start("exported", Some(count));
     let mut exported_count = 0;
     let export = |mut out: &mut dyn Write| {
@@ -73,6 +74,18 @@ pub(crate) fn run(args: ExportChainArgs, format: OutputFormat) -> anyhow::Result
         })),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Applies the Raft log's committed blocks. If the log may have further ones, only an explicit `to`
+/// within the known blocks can be exported.
+fn catch_up_for_range(store: &Store, to: Option<u64>) -> anyhow::Result<()> {
+    let Err(error) = datadir::catch_up_with_log(store) else { return Ok(()) };
+    let head = store.head_number();
+    if to.is_some_and(|to| to <= head) {
+        terminal_output::print_warning(&format!("{error:#}"));
+        return Ok(());
+    }
+    Err(error.context(format!("cannot export the whole chain (`--to {head}` exports a part)")))
 }
 
 /// Opens the data directory's store for an export. If it is a retired generation (a database that a

@@ -61,10 +61,13 @@ pub(crate) fn run(args: ImportChainArgs, format: OutputFormat) -> anyhow::Result
     given.record_in(&args.datadir);
     drop(given);
 
-    let mut options = StoreOptions::default();
-    options.state_history_blocks =
-        args.history.map_or(options.state_history_blocks, BlockRetention::block_count);
-    let store = datadir::open_store_when_unlocked(&args.datadir, options)?;
+    let open = || datadir::open_store_when_unlocked(&args.datadir, StoreOptions::default());
+    let import_error = || format!("cannot import into {}", args.datadir.display());
+    // The import must not add blocks at heights that the log has already filled.
+    datadir::catch_up_with_log(&open()?).with_context(import_error)?;
+    let mut store = open()?;
+    store.choose_state_retention(args.history.map(BlockRetention::block_count))?;
+
     let mut progress = BlockProgressDisplay::start("imported", total);
     let trie_bytes = args.trie_memory.map(|mib| mib as usize * (1 << 20));
     let imported = import_chain(
@@ -77,8 +80,19 @@ pub(crate) fn run(args: ImportChainArgs, format: OutputFormat) -> anyhow::Result
             progress.update(counts.processed_blocks(), counts.gas_used);
         },
     )
-    .with_context(|| format!("cannot import into {}", args.datadir.display()))?;
+    .with_context(import_error)?;
     let elapsed = progress.finish();
+    let source = if args.chain == Path::new("-") {
+        "standard input".to_owned()
+    } else {
+        args.chain.display().to_string()
+    };
+    ensure!(
+        imported.failure.is_some() || imported.progress.processed_blocks() > 0,
+        "{source} has no blocks: export the chain again, or use `blockraft init` for a directory \
+         with only the genesis block"
+    );
+
     if imported.progress.imported_blocks > 0 {
         let ChainImportProgress { imported_blocks: blocks, gas_used, .. } = imported.progress;
         let summary =
@@ -98,11 +112,6 @@ pub(crate) fn run(args: ImportChainArgs, format: OutputFormat) -> anyhow::Result
         ));
     }
     let Some(failure) = imported.failure else { return Ok(ExitCode::SUCCESS) };
-    let source = if args.chain == Path::new("-") {
-        "standard input".to_owned()
-    } else {
-        args.chain.display().to_string()
-    };
     Err(failure).context(format!(
         "cannot import all blocks from {source} (earlier blocks are kept; fix the cause, and run the command again to continue)"
     ))

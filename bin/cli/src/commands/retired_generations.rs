@@ -34,7 +34,8 @@ struct RetiredGenerationRow<'a> {
     bytes: u64,
 }
 
-pub(super) fn run(args: RetiredGenerationsArgs, format: OutputFormat) -> anyhow::Result<()> {
+/// Runs a subcommand. Returns `false` if a damaged log has kept blocks out of a backup.
+pub(super) fn run(args: RetiredGenerationsArgs, format: OutputFormat) -> anyhow::Result<bool> {
     let datadir = args.datadir.context("specify the data directory with --datadir")?;
     let all = list_retired_generations(&datadir)?;
     let unknown = |name: &str| {
@@ -59,7 +60,7 @@ pub(super) fn run(args: RetiredGenerationsArgs, format: OutputFormat) -> anyhow:
         }
     };
     format.print(&result, &text);
-    Ok(())
+    Ok(result["mayLackBlocks"] != true)
 }
 
 fn format_retired_list(all: &[RetiredGenerationOrFile], datadir: &Path) -> (Value, String) {
@@ -112,6 +113,7 @@ fn save_retired_as_backup(
     signal_cleanup::discard_pending_files_on_signal()?;
     let mut progress = copy_progress_printer("saved");
     let mut last_entry = None;
+    let mut may_lack_blocks = false;
     let (block, bytes, log_error) = match entry.kind {
         RetiredDataKind::Generation => {
             let runtime = create_runtime()?;
@@ -119,6 +121,7 @@ fn save_retired_as_backup(
             let saved = back_up_retired_generation(&entry.path, file, &mut progress)
                 .map_err(|error| explain_state_root_mismatch(error, &entry.path))?;
             last_entry = Some(saved.last_entry);
+            may_lack_blocks = saved.may_lack_blocks();
             let log_error = saved.log_error.map(|error| error.to_string());
             (saved.backup.last_block, saved.backup.written_bytes, log_error)
         }
@@ -157,6 +160,7 @@ fn save_retired_as_backup(
         "bytes": bytes,
         "lastEntry": last_entry.map(|last| json!({ "term": last.term, "index": last.index })),
         "logError": log_error,
+        "mayLackBlocks": may_lack_blocks,
     });
     Ok((result, text))
 }

@@ -5,7 +5,7 @@ use crate::{
     cli::{ClusterMemberArg, DEFAULT_CLUSTER_NAME, SnapshotCommand, SnapshotRestoreArgs},
     commands::{devnet_backup, init},
     system::{
-        output_file,
+        output_file::{self, is_standard_output},
         progress_bar::copy_progress_printer,
         signal_cleanup,
         terminal_output::{self, OutputFormat, shell_quote},
@@ -51,10 +51,6 @@ pub(crate) fn run(command: SnapshotCommand, format: OutputFormat) -> anyhow::Res
 
 fn is_standard_input(file: &Path) -> bool {
     file == Path::new("-") || file == Path::new("/dev/stdin")
-}
-
-fn is_standard_output(file: &Path) -> bool {
-    file == Path::new("-") || file == Path::new("/dev/stdout")
 }
 
 fn run_save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result<(Value, String)> {
@@ -150,14 +146,8 @@ fn run_verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, Str
     let lacks_blocks = first_block > genesis.map_or(0, |genesis| genesis.header.number) + 1;
     let content = describe_block_range(lacks_blocks.then_some(first_block), block);
     let root = match last_verified_root_block {
-        Some(checked) if checked == block => {
-            "its checksums and its state root are valid".to_owned()
-        }
-        Some(checked) => format!(
-            "its checksums and the state root of block {checked} are valid; pass it as a file \
-             to verify the state root of block {block}"
-        ),
-        None => "its checksums are valid; only a restore checks its state root".to_owned(),
+        Some(_) => "its checksums and its state root are valid",
+        None => "its checksums are valid; only a restore checks its state root",
     };
     let mut text = format!("{} has {content}\n{root}", name.display());
     if !has_genesis {

@@ -1,8 +1,11 @@
 //! Finds and opens data directories.
 
-use super::terminal_output;
+use super::{runtimes::create_runtime, terminal_output};
 use blockraft_api::ClusterStatus;
-use blockraft_node::operator_api::{self, is_node_running};
+use blockraft_node::{
+    offline,
+    operator_api::{self, is_node_running},
+};
 use blockraft_storage::{StorageError, Store, StoreOptions, datadir_has_chain};
 use futures::future::join_all;
 use std::{
@@ -27,6 +30,13 @@ pub(crate) fn open_store_when_unlocked(
     options: StoreOptions,
 ) -> Result<Store, StorageError> {
     retry_while_locked(|| Store::open_with_options(datadir, options))
+}
+
+/// Gives a stopped member's database the committed blocks that only its Raft log has.
+pub(crate) fn catch_up_with_log(store: &Store) -> anyhow::Result<()> {
+    let runtime = create_runtime()?;
+    let _context = runtime.handle().enter();
+    Ok(offline::catch_up_with_log(store)?)
 }
 
 /// Repeats an operation while its directory is locked: a killed process holds its lock until the

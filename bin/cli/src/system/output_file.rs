@@ -43,6 +43,11 @@ pub(crate) fn write_output_file_with<T>(
     Ok(result)
 }
 
+/// Returns whether `path` names standard output, which must then carry nothing but the content.
+pub(crate) fn is_standard_output(path: &Path) -> bool {
+    ["-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"].map(Path::new).contains(&path)
+}
+
 /// Returns whether `path` is a pipe, a device, or a name of one of this process's descriptors.
 pub(crate) fn is_stream_path(path: &Path) -> bool {
     let descriptors = ["/dev/stdout", "/dev/stderr", "/dev/fd", "/proc"];

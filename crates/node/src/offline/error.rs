@@ -45,6 +45,21 @@ pub enum OfflineError {
         /// The entry's log index.
         index: u64,
     },
+    /// The Raft log may have later blocks, and only the cluster knows whether they are committed.
+    #[error(
+        "the Raft log may have blocks after block {head}, and this member does not know whether they are \
+         committed: start it with its cluster and stop it again, or use another member"
+    )]
+    UnconfirmedEntries {
+        /// The last block that is known to be committed.
+        head: u64,
+    },
+    /// The Raft log lacks entries that the member once had.
+    #[error(
+        "the Raft log has lost entries, which may have held later blocks: put the log back, or see \
+         `blockraft recover`"
+    )]
+    LostLogEntries,
     /// A snapshot could not be downloaded from a peer.
     #[error("cannot download a snapshot from node {peer}: {problem}")]
     SnapshotDownloadFailed {

@@ -233,6 +233,12 @@ impl DataDir {
         is_unchanged.then_some(recorded.genesis)
     }
 
+    /// Returns the recorded rules as JSON, if they are those of a genesis with this state root.
+    pub(super) fn recorded_rules_text(&self, state_root: B256) -> Option<String> {
+        let recorded = self.current_record()?;
+        (recorded.state_root == state_root).then_some(recorded.genesis)
+    }
+
     /// Returns the record of the genesis file, unless a reset is replacing that file.
     fn current_record(&self) -> Option<StoredGenesisConfig> {
         if self.staged_genesis_path().is_some() {

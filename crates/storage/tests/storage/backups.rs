@@ -1,10 +1,11 @@
 //! A save succeeds only if its backup restores, and never replaces the backup of another chain.
 
-use crate::common::{ModelChain, options, stage_backup_at};
+use crate::common::{ModelChain, options, passes_in_own_process, stage_backup_at};
 use alloy_primitives::B256;
 use blockraft_primitives::{FinalityHashes, StateDiff};
 use blockraft_storage::{
-    SegmentSealPolicy, StorageError, Store, StoreOptions, genesis_workspace,
+    ResourceBudget, SegmentSealPolicy, StorageError, Store, StoreOptions, backup_check_workspace,
+    genesis_workspace,
     state_transfer::{
         StateTransferDonor, StateTransferError, StateTransferPart, StateTransferRequest,
         StateTransferSource,
@@ -143,6 +144,25 @@ fn streamed_backup_equals_the_file_backup_and_includes_the_genesis() {
     let (_target, other) = store_of(&chain_of(0, 0), options(30));
     other.install_generation(other.stage_backup(stream(), &mut |_| {}).unwrap()).unwrap();
     chain.check_store(&other, 0);
+}
+
+#[test]
+fn stream_that_exceeds_the_memory_is_verified_up_to_its_last_block() {
+    if passes_in_own_process() {
+        return;
+    }
+    let chain = chain_of(u64::MAX, 12);
+    let (dir, store) = store_of(&chain, options(30));
+    let name = Path::new("pipe");
+    let mut donor = store.state_transfer_donor().with_part_bytes(400);
+    let mut bytes = Vec::new();
+    save_backup_to_stream(&mut donor, &mut bytes, name, &mut |_| {}).unwrap();
+
+    // A pass holds about 13 changed keys, and the diffs go to a temporary file.
+    ResourceBudget { cores: 1, memory_bytes: 6000 }.install();
+    let workspace = backup_check_workspace(dir.path());
+    let stream = BackupReader::from_stream(Cursor::new(bytes), name, workspace).unwrap();
+    assert_eq!(stream.verify(None, &mut |_| {}).unwrap().last_verified_root_block, Some(12));
 }
 
 #[test]

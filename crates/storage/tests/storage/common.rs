@@ -465,8 +465,8 @@ fn state_root(state: &MemoryState) -> B256 {
     .unwrap()
 }
 
-/// Runs the calling test again in a process of its own, because fail points are global. Returns
-/// `true` once that process has passed, and `false` inside it.
+/// Runs the calling test again in a process of its own, because fail points and the budget are
+/// global. Returns `true` once that process has passed, and `false` inside it.
 pub fn passes_in_own_process() -> bool {
     const INSIDE: &str = "BLOCKRAFT_TEST_IN_OWN_PROCESS";
     if std::env::var_os(INSIDE).is_some() {

@@ -168,7 +168,8 @@ fn recovery_needs_intact_rules_and_lets_a_member_with_damaged_accounts_start() {
 
             assert!(MaintenanceStore::open(&datadir, options(8)).is_err(), "{case}");
             let opened = MaintenanceStore::open_for_recovery(&datadir, options(8));
-            if word == "4711" {
+            // Readable rules that differ from the recorded ones count as an edit.
+            if word == "4711" && bit == 1 {
                 assert!(opened.unwrap_err().to_string().contains("genesis.json"), "{case}");
                 continue;
             }
@@ -186,6 +187,36 @@ fn recovery_needs_intact_rules_and_lets_a_member_with_damaged_accounts_start() {
             save(&store, &backup).expect(&case);
             drop(store);
             MaintenanceStore::open(&datadir, options(8)).expect(&case);
+        }
+    }
+}
+
+#[test]
+fn truncated_genesis_file_stops_a_start_but_not_a_recovery() {
+    for code_bytes in [1, 400_000] {
+        let account = json!({ "balance": "0x1", "code": format!("0x{}", "5b".repeat(code_bytes)) });
+        let alloc = json!({ format!("{:040x}", 1): account });
+        let file = json!({ "config": { "chainId": 4711 }, "gasLimit": "0x100000", "alloc": alloc });
+        let genesis = ClusterGenesis::from_file(file.to_string().as_bytes()).unwrap();
+        for kept_percent in [0, 10, 50, 99] {
+            let case = format!("{code_bytes} {kept_percent}");
+            let dir = TempDir::new().unwrap();
+            init_datadir(dir.path(), &genesis, &IDENTITY).unwrap();
+            let path = dir.path().join("genesis.json");
+            let original = fs::read(&path).unwrap();
+            fs::write(&path, &original[..original.len() * kept_percent / 100]).unwrap();
+            let refusal = Store::open_with_options(dir.path(), options(8)).expect_err(&case);
+            assert!(refusal.to_string().contains("genesis.json"), "{case}: {refusal}");
+
+            let (maintenance, damage) =
+                MaintenanceStore::open_for_recovery(dir.path(), options(8)).expect(&case);
+            assert!(damage.is_some(), "{case}");
+            maintenance.accept_damaged_first_state().unwrap();
+            drop(maintenance);
+
+            let store = Store::open_with_options(dir.path(), options(8)).expect(&case);
+            assert_eq!(store.genesis().hash(), genesis.hash());
+            assert_eq!(store.genesis().genesis.config, genesis.genesis.config);
         }
     }
 }

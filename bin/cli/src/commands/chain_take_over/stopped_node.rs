@@ -3,7 +3,10 @@
 use crate::{
     cli::ChainTakeOverArgs,
     commands::init::cluster_name_flag,
-    system::terminal_output::{self, shell_quote},
+    system::{
+        datadir,
+        terminal_output::{self, shell_quote},
+    },
 };
 use anyhow::Context;
 use blockraft_node::{
@@ -21,8 +24,12 @@ pub(super) fn take_over_stopped_datadir(
         Err(StorageError::DataDirLocked { .. }) => return Ok(None),
         opened => opened?,
     };
-    let last = offline::take_over_chain_offline(&store, args.at)
-        .with_context(|| format!("cannot take over the chain in {}", args.datadir.display()))?;
+    let failure = || format!("cannot take over the chain in {}", args.datadir.display());
+    if store.settings().logged_kind().taken_over_at().is_none() {
+        datadir::catch_up_with_log(&store).with_context(failure)?;
+    }
+    let last = offline::take_over_chain_offline(&store, args.at).with_context(failure)?;
+
     let id = node_number_from_raft_id(store.identity().node_id);
     terminal_output::print_progress(&format!(
         "next, start the first member, then add the others with `blockraft member add`:\n  \
