@@ -32,6 +32,8 @@ use tokio::time::{Instant, sleep};
 pub(super) struct HistoryRead {
     calls: ServedCalls,
     sources: Vec<HistorySource>,
+    /// The member that has served the request.
+    first_member: usize,
     /// The member that would have served the request if it had not been divided.
     primary: usize,
 }
@@ -73,8 +75,8 @@ impl HistoryRead {
         }
 
         let calls = ServedCalls::with_gaps(request, response, history, members.classify_method)?;
-        let may_gain = sources.iter().any(|source| calls.request_for(source.history).is_some());
-        may_gain.then_some(Self { calls, sources, primary })
+        let may_gain = sources.iter().any(|source| calls.may_gain_from(source.history));
+        may_gain.then_some(Self { calls, sources, first_member: member, primary })
     }
 
     /// Returns the completed response, and updates the `cursors` that came with the first one.
@@ -89,10 +91,9 @@ impl HistoryRead {
     ) -> String {
         let mut unavailable_history = None;
         for HistorySource { member, history } in self.sources {
+            self.calls.fail_unconfirmable_reads(history);
             let Some(body) = self.calls.request_for(history) else { continue };
-            let class = RequestClass::of_request(body.as_bytes(), members.classify_method);
-            let request = repeated_calls_head(head).map(|()| body.into());
-            let repeated = RepeatedCalls { members, client, member, request, class };
+            let repeated = RepeatedCalls::new(members, client, member, head, body);
             let is_ready = members.routing.borrow().members[member].is_ready();
             if let Some((response, returned)) = repeated.send(attempts).await {
                 self.calls.record_response(history, is_ready, &response);
@@ -100,6 +101,12 @@ impl HistoryRead {
             } else if member == self.primary {
                 unavailable_history = Some(history);
             }
+        }
+
+        if let Some(body) = self.calls.confirmation_request() {
+            let repeated = RepeatedCalls::new(members, client, self.first_member, head, body);
+            let (response, _) = repeated.send(attempts).await.unwrap_or_default();
+            self.calls.record_confirmation(&response);
         }
 
         // The primary was lost, so the calls fail unless another member has made up for it.
@@ -114,7 +121,19 @@ impl HistoryRead {
     }
 }
 
-impl RepeatedCalls<'_> {
+impl<'a> RepeatedCalls<'a> {
+    fn new(
+        members: &'a RpcForwarderBackends,
+        client: &'a Arc<ClientConnection>,
+        member: usize,
+        head: &Request<()>,
+        body: String,
+    ) -> Self {
+        let class = RequestClass::of_request(body.as_bytes(), members.classify_method);
+        let request = repeated_calls_head(head).map(|()| body.into());
+        Self { members, client, member, request, class }
+    }
+
     /// Returns the member's response, or errors if it stays in sync without serving the calls.
     /// Returns `None` if its history is not available.
     async fn send(&self, attempts: &mut RequestAttempts) -> Option<(Bytes, ReturnedCursors)> {

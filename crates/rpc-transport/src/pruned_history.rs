@@ -3,26 +3,34 @@
 //!
 //! A member cannot tell a pruned hash from an unknown one, and its errors have geth's texts and no
 //! code of their own. So this adapter reads the responses, which works with every release.
+//!
+//! A repeated read runs after its whole batch. If a later call may have changed the chain, the first
+//! member is asked again. Only if its response is still the same can a different one stem from
+//! history alone.
 
 use crate::{
-    error_objects::UNAUTHORIZED_CODE,
-    idempotent_requests::{MethodClassifier, RequestEffect},
+    error_objects::{UNAUTHORIZED_CODE, UNAVAILABLE_CODE},
+    idempotent_requests::{MethodClassifier, RequestEffect, fail_all_calls},
     protocol::HistoryRetention,
-    request_parser::{ParsedRequest, parse_request},
+    request_parser::{JsonRpcRequestEntry, ParsedRequest, parse_request},
 };
-use alloy_primitives::{B256, U64};
+use alloy_eips::BlockId;
+use alloy_primitives::U64;
 use blockraft_primitives::limits::RPC_FEE_HISTORY_BLOCK_COUNT_MAX;
 use jsonrpsee::{
     core::middleware::BatchEntry,
     types::{Params, error::METHOD_NOT_FOUND_CODE},
 };
 use serde::{Deserialize, de::IgnoredAny};
-use serde_json::value::RawValue;
+use serde_json::{Value, value::RawValue};
 
 /// The code of an error about a pruned block or access list.
 pub const PRUNED_HISTORY_CODE: i32 = 4444;
 /// The code of a reverted call, whose message is the contract's.
 const REVERTED_CODE: i32 = 3;
+/// The error for a read whose pruned part cannot be added without the effects of later calls.
+const OVERTAKEN_READ_MESSAGE: &str = "this read needs pruned history, and a later call of its \
+    batch may change its result: send it in a request of its own";
 
 /// The calls of a request, each with the best response so far.
 #[derive(Debug)]
@@ -39,6 +47,21 @@ struct ServedCall {
     gap: HistoryGap,
     /// The history of the member that has responded.
     history: HistoryRetention,
+    /// Set if the response has a gap, and a later call of the batch may have changed the chain.
+    overtaken: Option<OvertakenRead>,
+}
+
+/// The rule for a read that is repeated after later calls of its batch.
+#[derive(Debug)]
+enum OvertakenRead {
+    /// Another member's response counts only if the first member confirms its own.
+    Confirmable {
+        first_response: String,
+        /// Whether the first response is valid without more history.
+        may_stand: bool,
+    },
+    /// The read has failed, and reaches up to the head. Its error would hide any change.
+    Unconfirmable,
 }
 
 /// The kinds of history with more of which a response may differ.
@@ -62,6 +85,18 @@ struct CallError {
 }
 
 #[derive(Deserialize)]
+struct TransactionStatus<'a> {
+    status: &'a str,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RangeEnd {
+    to_block: Option<IgnoredAny>,
+    block_hash: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct FeeHistoryRange {
     oldest_block: U64,
@@ -79,16 +114,18 @@ impl ServedCalls {
     ) -> Option<Self> {
         let parsed = parse_request(request);
         let is_batch = matches!(parsed, ParsedRequest::Batch(_));
+        let last_write = parsed.entries().iter().rposition(|entry| may_write(entry, classify));
         let calls: Vec<_> = split(request, is_batch)?
             .into_iter()
             .zip(parsed.entries())
-            .filter(|(_, entry)| !matches!(entry, Ok(BatchEntry::Notification(_))))
+            .enumerate()
+            .filter(|(_, (_, entry))| !matches!(entry, Ok(BatchEntry::Notification(_))))
             .collect();
         // Responses are in the order of their calls.
         let responses = split(response, is_batch).filter(|all| all.len() == calls.len())?;
 
         let mut gaps = Vec::with_capacity(calls.len());
-        for ((_, entry), response) in calls.iter().zip(&responses) {
+        for ((_, (_, entry)), response) in calls.iter().zip(&responses) {
             gaps.push(
                 entry
                     .as_ref()
@@ -99,15 +136,38 @@ impl ServedCalls {
             return None;
         }
 
-        let calls = calls.iter().zip(responses).zip(gaps).map(|(((request, _), response), gap)| {
-            ServedCall {
-                request: (*request).to_owned(),
+        let mut served = Vec::with_capacity(calls.len());
+        for (((index, (request, entry)), response), gap) in
+            calls.into_iter().zip(responses).zip(gaps)
+        {
+            let is_overtaken = gap != HistoryGap::NONE && Some(index) < last_write;
+            let overtaken = entry.as_ref().ok().filter(|_| is_overtaken);
+            served.push(ServedCall {
+                request: request.to_owned(),
                 response: response.to_owned(),
                 gap,
                 history,
+                overtaken: overtaken.and_then(|call| OvertakenRead::of(call, response)),
+            });
+        }
+        Some(Self { is_batch, calls: served, classify })
+    }
+
+    /// Returns whether a member with this `history` may add to a response.
+    pub fn may_gain_from(&self, history: HistoryRetention) -> bool {
+        self.calls.iter().any(|call| call.may_gain_from(history))
+    }
+
+    /// Fails the reads that a member with this `history` could complete only with the effects of
+    /// later calls.
+    pub fn fail_unconfirmable_reads(&mut self, history: HistoryRetention) {
+        for call in &mut self.calls {
+            if matches!(call.overtaken, Some(OvertakenRead::Unconfirmable))
+                && call.may_gain_from(history)
+            {
+                call.fail_as_overtaken();
             }
-        });
-        Some(Self { is_batch, calls: calls.collect(), classify })
+        }
     }
 
     /// Returns the request for a member with this `history`; `None` if it can add nothing.
@@ -127,9 +187,7 @@ impl ServedCalls {
         for (call, response) in open.into_iter().zip(responses.unwrap_or_default()) {
             // That member may have other access rules. While it fetches older blocks it is unready,
             // and fails for every unknown hash, also that of a transaction that is not mined yet.
-            let error = serde_json::from_str::<CallResponse<'_>>(response)
-                .ok()
-                .and_then(|parsed| parsed.error);
+            let error = CallError::of(response);
             if error.is_some_and(|error| error.is_refusal() || (!is_ready && error.is_indexing())) {
                 continue;
             }
@@ -138,6 +196,35 @@ impl ServedCalls {
             }
             response.clone_into(&mut call.response);
             call.history = history;
+        }
+    }
+
+    /// Returns the request with which the first member confirms that later calls have not changed
+    /// the completed reads; `None` if there are no such reads.
+    pub fn confirmation_request(&self) -> Option<String> {
+        let open = self.calls.iter().filter(|call| call.needs_confirmation());
+        let requests: Vec<_> = open.map(|call| call.request.as_str()).collect();
+        (!requests.is_empty()).then(|| self.join(&requests))
+    }
+
+    /// Takes the response to [`Self::confirmation_request`], which is empty if there was none.
+    pub fn record_confirmation(&mut self, response: &[u8]) {
+        let open: Vec<_> = self.calls.iter_mut().filter(|call| call.needs_confirmation()).collect();
+        let responses = split(response, self.is_batch).filter(|all| all.len() == open.len());
+
+        for (index, call) in open.into_iter().enumerate() {
+            let Some(OvertakenRead::Confirmable { first_response, may_stand }) =
+                call.overtaken.take()
+            else {
+                continue;
+            };
+            match responses.as_ref().map(|all| all[index]) {
+                Some(current) if current == first_response => {}
+                Some(current) if may_stand && !is_unavailable(current) => {
+                    call.response = first_response;
+                }
+                _ => call.fail_as_overtaken(),
+            }
         }
     }
 
@@ -169,9 +256,46 @@ impl ServedCall {
         (self.gap.blocks && history.block_count > self.history.block_count)
             || (self.gap.states && history.state_count > self.history.state_count)
     }
+
+    fn needs_confirmation(&self) -> bool {
+        match &self.overtaken {
+            Some(OvertakenRead::Confirmable { first_response, .. }) => {
+                *first_response != self.response
+            }
+            Some(OvertakenRead::Unconfirmable) | None => false,
+        }
+    }
+
+    fn fail_as_overtaken(&mut self) {
+        self.response = fail_all_calls(self.request.as_bytes(), OVERTAKEN_READ_MESSAGE);
+        self.gap = HistoryGap::NONE;
+    }
+}
+
+impl OvertakenRead {
+    /// Returns `None` for a read of old blocks alone, which no later call changes.
+    fn of(call: &BatchEntry<'_>, response: &str) -> Option<Self> {
+        if let Some(error) = CallError::of(response) {
+            if may_reach_head(call) {
+                return Some(Self::Unconfirmable);
+            }
+            // Unlike "not found", these errors prove that the block is old.
+            if HistoryGap::of_error(&error).states {
+                return None;
+            }
+        }
+
+        // A search and a fee history show where they end, but other ranges do not.
+        let may_stand = call.method_name() != "eth_getFilterLogs" && !has_tag(call, &["earliest"]);
+        Some(Self::Confirmable { first_response: response.to_owned(), may_stand })
+    }
 }
 
 impl CallError {
+    fn of(response: &str) -> Option<Self> {
+        serde_json::from_str::<CallResponse<'_>>(response).ok()?.error
+    }
+
     /// Returns whether the member's namespaces or keys exclude the call.
     fn is_refusal(&self) -> bool {
         matches!(self.code, METHOD_NOT_FOUND_CODE | UNAUTHORIZED_CODE)
@@ -217,7 +341,7 @@ impl HistoryGap {
             // The filter's criteria may name the earliest block, which only this call resolves.
             "eth_getFilterLogs" => Self::BLOCKS,
             "eth_newFilter" => Self::NONE,
-            _ => Self { blocks: may_name_earliest_block(call), states: false },
+            _ => Self { blocks: has_tag(call, &["earliest"]), states: false },
         }
     }
 
@@ -245,18 +369,51 @@ fn may_lack_blocks(call: &BatchEntry<'_>, result: Option<&RawValue>) -> bool {
                 && (range.gas_used_ratio.len() as u64) < count.min(RPC_FEE_HISTORY_BLOCK_COUNT_MAX)
         });
     }
-    matches!(result.get(), r#""0x""# | "[]") && params.sequence().next::<B256>().is_ok()
+    if call.method_name() == "blockraft_txStatus" {
+        return serde_json::from_str::<TransactionStatus<'_>>(result.get())
+            .is_ok_and(|result| result.status == "unknown");
+    }
+    matches!(result.get(), r#""0x""# | "[]")
+        && matches!(params.sequence().next::<BlockId>(), Ok(BlockId::Hash(_)))
 }
 
-fn may_name_earliest_block(call: &BatchEntry<'_>) -> bool {
+fn may_write(entry: &JsonRpcRequestEntry<'_>, classify: MethodClassifier) -> bool {
+    entry.as_ref().is_ok_and(|call| {
+        classify(call.method_name()).is_none_or(|method| method.effect != RequestEffect::Read)
+    })
+}
+
+fn is_unavailable(response: &str) -> bool {
+    CallError::of(response).is_some_and(|error| error.code == UNAVAILABLE_CODE)
+}
+
+/// Returns whether a call reads a range of blocks that may end at the head.
+fn may_reach_head(call: &BatchEntry<'_>) -> bool {
+    let is_open_ended = match call.method_name() {
+        "eth_getFilterChanges"
+        | "eth_getFilterLogs"
+        | "ots_searchTransactionsAfter"
+        | "ots_searchTransactionsBefore" => true,
+        "eth_getLogs" | "trace_filter" => {
+            let params = Params::new(call.params().map(|params| params.get()));
+            let end = params.sequence().next::<RangeEnd>();
+            !end.is_ok_and(|end| end.to_block.is_some() || end.block_hash.is_some())
+        }
+        _ => false,
+    };
+    is_open_ended || has_tag(call, &["latest", "pending", "safe", "finalized"])
+}
+
+/// Returns whether a call's parameters have a string that is one of these block tags.
+fn has_tag(call: &BatchEntry<'_>, tags: &[&str]) -> bool {
     let params = call.params().map_or("", |params| params.get());
-    let has_tag = |text: &str| text.split('"').any(|word| word.eq_ignore_ascii_case("earliest"));
+    let is_tag = |word: &str| tags.iter().any(|tag| word.eq_ignore_ascii_case(tag));
     if params.contains("\\u00") {
         // Encoding the parameters again removes the escapes of letters.
-        return serde_json::from_str::<serde_json::Value>(params)
-            .is_ok_and(|params| has_tag(&params.to_string()));
+        return serde_json::from_str::<Value>(params)
+            .is_ok_and(|params| params.to_string().split('"').any(is_tag));
     }
-    has_tag(params)
+    params.split('"').any(is_tag)
 }
 
 /// Returns the elements of a batch, or else the whole text.
@@ -272,7 +429,8 @@ fn split(text: &[u8], is_batch: bool) -> Option<Vec<&str>> {
 mod tests {
     use super::*;
     use crate::idempotent_requests::{MethodClass, PoolReadCondition};
-    use serde_json::{Value, json};
+    use alloy_primitives::B256;
+    use serde_json::json;
 
     const PRUNED: HistoryRetention = HistoryRetention { block_count: 128, state_count: 128 };
     const MORE_BLOCKS: HistoryRetention = HistoryRetention { block_count: 999, ..PRUNED };
@@ -312,7 +470,20 @@ mod tests {
             ("unknown", json!([]), result(Value::Null), [false, false]),
             ("eth_subscribe", json!(["earliest"]), result(json!("0x1")), [false, false]),
             ("read", json!([B256::ZERO]), result(json!("0x")), [true, false]),
+            ("read", json!([{ "blockHash": B256::ZERO }]), result(json!([])), [true, false]),
             ("read", json!([{}]), result(json!([])), [false, false]),
+            (
+                "blockraft_txStatus",
+                json!([]),
+                result(json!({ "status": "unknown" })),
+                [true, false],
+            ),
+            (
+                "blockraft_txStatus",
+                json!([]),
+                result(json!({ "status": "pending" })),
+                [false, false],
+            ),
             ("read", json!([{ "fromBlock": "Earliest" }]), result(json!([1])), [true, false]),
             ("read", json!([]), error(4444, "pruned history unavailable"), [true, true]),
             (
@@ -375,6 +546,44 @@ mod tests {
             calls.record_response(MORE_BLOCKS, is_ready, response.to_string().as_bytes());
             assert_eq!(calls.request_for(MORE_BLOCKS).is_some(), *expected == empty);
             assert_eq!(calls.into_response(), expected.to_string());
+        }
+    }
+
+    #[test]
+    fn read_before_a_write_gains_pruned_history_but_no_effect_of_that_write() {
+        let [empty, old, new] =
+            [json!(null), json!([1]), json!([2])].map(|result| json!({ "result": result }));
+        let pruned = error(4444, "pruned history unavailable");
+        let unavailable = error(UNAVAILABLE_CODE, "no member");
+        let mut failed = error(UNAVAILABLE_CODE, OVERTAKEN_READ_MESSAGE);
+        failed["jsonrpc"] = json!("2.0");
+        failed["id"] = json!(1);
+        let lookup = call("read", json!([B256::ZERO]));
+        let logs = |range: Value| call("eth_getLogs", json!([range]));
+        let from_earliest = logs(json!({ "fromBlock": "earliest" }));
+
+        // The read; the responses of its member, of the archive, and of its member again; the result.
+        for (read, first, archived, current, expected) in [
+            (&lookup, &empty, &old, Some(&empty), &old),
+            (&lookup, &empty, &new, Some(&new), &empty),
+            (&lookup, &empty, &new, Some(&unavailable), &failed),
+            (&lookup, &empty, &empty, None, &empty),
+            (&from_earliest, &new, &old, Some(&new), &old),
+            (&from_earliest, &empty, &old, Some(&new), &failed),
+            (&logs(json!({ "toBlock": "0x1" })), &pruned, &old, None, &old),
+            (&logs(json!({ "toBlock": "latest" })), &pruned, &new, None, &failed),
+            (&logs(json!({ "fromBlock": "0x1" })), &pruned, &new, None, &failed),
+        ] {
+            let request = json!([read, call("write", json!([]))]);
+            let mut calls = served(&request, &json!([first, empty])).unwrap();
+            calls.fail_unconfirmable_reads(MORE_BLOCKS);
+            calls.record_response(MORE_BLOCKS, true, json!([archived]).to_string().as_bytes());
+
+            let confirmation = current.map(|_| json!([read]).to_string());
+            assert_eq!(calls.confirmation_request(), confirmation, "{read}: {first}");
+            calls.record_confirmation(json!([current]).to_string().as_bytes());
+            let response: Value = serde_json::from_str(&calls.into_response()).unwrap();
+            assert_eq!(response, json!([expected, empty]), "{read}: {first}, {current:?}");
         }
     }
 
