@@ -2,6 +2,7 @@
 //! member that was called responds after it has applied them, so that its next read sees them.
 
 mod abandoned_load;
+mod edit_limit;
 mod faucet_limit;
 pub(crate) mod fork_base;
 mod unwind_limit;
@@ -26,6 +27,7 @@ use blockraft_raft::{PeerHandlerError, ProposeError, StateMachineResponse};
 use blockraft_replica::{AppliedEntryResult, TestOverrides, is_load_entry, unwind_refusal_reason};
 use blockraft_upstream::UpstreamStateKey;
 use bytes::Bytes;
+use edit_limit::HeadEditLimit;
 use faucet_limit::FaucetRateLimit;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -79,6 +81,7 @@ pub(crate) struct DevCommandService {
     pub(crate) clock: BlockTimestampClock,
     pub(crate) cluster: watch::Receiver<ClusterStatus>,
     pub(crate) faucet_limit: Arc<FaucetRateLimit>,
+    pub(crate) edit_limit: Arc<HeadEditLimit>,
     pub(crate) loads: Arc<LocalLoadActivity>,
 }
 
@@ -170,6 +173,9 @@ impl DevCommandService {
                 return self.refusal_response(reason);
             }
         }
+        // A load measures its own edits, and a single member replicates no block.
+        let is_limited_edit = matches!(command, DevelopmentCommand::Edit(_))
+            && self.peers.raft.status().borrow().members.len() > 1;
         let entry = self.chain.store.development_state().log_entry_for_command(command, now_ms);
         let decoded = LogEntry::Development(Box::new(entry));
         let entry = decoded.encode();
@@ -184,6 +190,12 @@ impl DevCommandService {
                 entry.len()
             ));
         }
+        let reserved =
+            is_limited_edit.then(|| self.edit_limit.reserve(&self.chain.store, entry.len()));
+        let _reservation = match reserved.transpose() {
+            Ok(reservation) => reservation,
+            Err(reason) => return self.refusal_response(reason),
+        };
 
         let output = self.chain.pending_writes.propose(&self.peers.raft, entry.into()).await;
         match output.map(StateMachineResponse::downcast) {

@@ -43,6 +43,12 @@ pub enum CompressionError {
          DICTIONARY`"
     )]
     MissingDictionary,
+    /// Decompression would need more memory than the reader allows.
+    #[error(
+        "the file is compressed with zstd and a window that needs too much memory: compress it \
+         again without `--long`"
+    )]
+    WindowTooLarge,
     /// The file ends within its compressed data.
     #[error("the file is compressed with {format}, and is truncated: copy or download it again")]
     Truncated {
@@ -92,12 +98,17 @@ enum Decoder<R> {
 impl<R: Read> DecompressingReader<R> {
     /// Detects the format of a file that must not be an archive.
     pub fn new(input: R) -> io::Result<Self> {
-        Self::open(input, None)
+        Self::open(input, None, ZSTD_WINDOW_LOG_MAX)
+    }
+
+    /// Detects the format as [`Self::new`] does, but limits the window that zstd holds in memory.
+    pub fn with_window(input: R, window_bytes_max: u64) -> io::Result<Self> {
+        Self::open(input, None, window_bytes_max.ilog2())
     }
 
     /// Detects the format of a file whose content may be a tar archive.
     pub fn allowing_tar(input: R) -> io::Result<Self> {
-        Self::open(input, Some(FileFormat::Tar))
+        Self::open(input, Some(FileFormat::Tar), ZSTD_WINDOW_LOG_MAX)
     }
 
     /// Returns whether the content differs from the file's bytes.
@@ -114,7 +125,7 @@ impl<R: Read> DecompressingReader<R> {
         io::copy(self, &mut io::sink()).err()?.downcast().ok()
     }
 
-    fn open(input: R, allowed: Option<FileFormat>) -> io::Result<Self> {
+    fn open(input: R, allowed: Option<FileFormat>, window_log_max: u32) -> io::Result<Self> {
         let (outer, input) = peek_format(input)?;
         let buffered = |input| BufReader::with_capacity(INPUT_BUFFER_BYTES, input);
         let decoder = match outer {
@@ -125,7 +136,7 @@ impl<R: Read> DecompressingReader<R> {
             }
             Some(FileFormat::Zstd { has_dictionary: false }) => {
                 let mut decoder = zstd::Decoder::with_buffer(buffered(input))?;
-                decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
+                decoder.window_log_max(window_log_max)?;
                 Decoder::Zstd(decoder)
             }
             Some(FileFormat::Zstd { has_dictionary: true }) => {
@@ -246,6 +257,10 @@ impl<R: Read> Read for Decoder<R> {
             // An error of the operating system says nothing about the data.
             Err(error) if error.raw_os_error().is_none() => match error.kind() {
                 io::ErrorKind::UnexpectedEof => CompressionError::Truncated { format },
+                // zstd's errors differ only in their text.
+                _ if error.to_string().contains("too much memory") => {
+                    CompressionError::WindowTooLarge
+                }
                 _ => CompressionError::Damaged { format, problem: error.to_string() },
             },
             result => return result,

@@ -255,7 +255,7 @@ pub struct AccountEdit {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub storage: Vec<(U256, U256)>,
     /// Whether the account is preserved even if it becomes empty, because it may have storage on
-    /// the remote chain that was forked. Only temporary forks set this.
+    /// the remote chain that was forked, or because a saved chain has kept it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_storage: bool,
 }

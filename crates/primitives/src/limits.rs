@@ -322,6 +322,9 @@ pub const DEVELOPMENT_LOADED_RANGE_COUNT_MAX: usize = 1_024;
 /// How long a load of a saved state keeps its pause of interval mining without a renewal, in
 /// seconds. The load then fails. At the limit: refuses.
 pub const DEVELOPMENT_LOAD_LEASE_SECONDS: u64 = 15;
+/// How long a load of a saved state or a reorg may pause mining without progress, in seconds. The
+/// request then fails. At the limit: refuses.
+pub const DEVELOPMENT_LOAD_STALL_SECONDS_MAX: u64 = 60;
 /// How long a load of a saved state waits for another one to end, in seconds. At the limit:
 /// refuses.
 pub const DEVELOPMENT_LOAD_WAIT_SECONDS_MAX: u64 = 60;
@@ -333,6 +336,12 @@ pub const DEVELOPMENT_IN_FLIGHT_BLOCK_COUNT_MAX: usize = 32;
 /// Maximum JSON size of a state in `anvil_dumpState` and `anvil_loadState`, in bytes; a state file
 /// has no limit. At the limit: refuses.
 pub const DEVELOPMENT_STATE_DUMP_BYTES_MAX: u64 = 1024 * 1024 * 1024;
+/// Maximum JSON size of one string, block or receipt in a saved state, in bytes. It excludes a
+/// block's account changes and anvil's traces. At the limit: refuses.
+pub const DEVELOPMENT_STATE_RECORD_BYTES_MAX: u64 = 2 * PEER_FRAME_BYTES_MAX as u64;
+/// Maximum window of a state in `anvil_loadState` that is compressed with zstd, in bytes. It is
+/// that of `zstd --long`. At the limit: refuses.
+pub const DEVELOPMENT_STATE_WINDOW_BYTES_MAX: u64 = 128 * 1024 * 1024;
 /// Maximum size of a request or a response of `blockraft anvil`, in bytes. At the limit: refuses.
 pub const DEVELOPMENT_RPC_MESSAGE_BYTES_MAX: u32 = 128 * 1024 * 1024;
 /// Maximum gas of a call on `blockraft anvil`, and with any `--rpc.gascap`. It pays for less than
@@ -341,9 +350,10 @@ pub const DEVELOPMENT_CALL_GAS_MAX: u64 = 1 << 40;
 /// Maximum total size of the blobs that `blockraft anvil` retains, in bytes; the oldest are evicted
 /// first. At the limit: evicts.
 pub const DEVELOPMENT_BLOB_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Maximum depth below the head at which a saved state still includes empty blocks. At the limit:
-/// clamps.
-pub const DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX: u64 = 10_000;
+/// Maximum size of the account changes that test methods leave in a cluster without a block, in
+/// bytes. The next block's log entry has them, and room for transactions. At the limit: refuses.
+pub const DEVELOPMENT_HEAD_EDIT_BYTES_MAX: usize =
+    PAYLOAD_ENTRY_BYTES_MAX - BLOCK_ENTRY_BYTES_MAX / 8;
 /// Size of the code and storage in one Raft log entry of account edits, in bytes; further accounts
 /// go into the next entry. At the limit: continues.
 pub const ACCOUNT_EDIT_ENTRY_TARGET_BYTES: usize = 4 * 1024 * 1024;

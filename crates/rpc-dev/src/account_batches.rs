@@ -5,21 +5,17 @@ use alloy_primitives::{Address, KECCAK256_EMPTY, U256, keccak256};
 use blockraft_primitives::{
     Account, AccountEdit, StateDumpBlock, StateReadError, StateReader, account_edits_to_diff,
     encode_state_diff,
-    limits::{ACCOUNT_EDIT_ENTRY_TARGET_BYTES, BLOCK_ENTRY_BYTES_MAX, PAYLOAD_ENTRY_BYTES_MAX},
+    limits::{ACCOUNT_EDIT_ENTRY_TARGET_BYTES, DEVELOPMENT_HEAD_EDIT_BYTES_MAX},
 };
 use blockraft_rpc::extension::{RpcApi, RpcResult};
 use std::{collections::BTreeMap, iter::once, mem::take};
 
-/// The most edits that a load leaves on the head. The next block's entry has them, and the room
-/// that the block builder always gives to transactions.
-const HEAD_EDIT_BYTES_MAX: usize = PAYLOAD_ENTRY_BYTES_MAX - BLOCK_ENTRY_BYTES_MAX / 8;
 /// The approximate size of an account, or of a slot and its value, in a log entry.
 const EDIT_RECORD_BYTES: usize = 128;
 
-/// Makes edits keep empty accounts on a temporary fork. The log of a persistent fork may be
-/// read by members of earlier releases, which lack that field.
+/// Makes edits on a fork keep empty accounts, which may have storage on the forked chain.
 pub(super) fn keep_forked_storage(api: &RpcApi, edits: &mut [AccountEdit]) {
-    if api.fork_backend().is_some_and(|base| !base.is_persistent()) {
+    if api.fork_backend().is_some() {
         for edit in edits {
             edit.keeps_storage = true;
         }
@@ -75,13 +71,14 @@ pub(super) fn edits_fit_next_block(api: &RpcApi, batches: &[Vec<AccountEdit>]) -
         .map(|edits| edits.merged_diff())
         .unwrap_or_default();
     let added_bytes_max: usize = batches.iter().flatten().map(edit_size_bytes).sum();
-    if encode_state_diff(&existing).len() + added_bytes_max <= HEAD_EDIT_BYTES_MAX {
+    if encode_state_diff(&existing).len() + added_bytes_max <= DEVELOPMENT_HEAD_EDIT_BYTES_MAX {
         return Ok(true);
     }
 
     // An entry has each code once, and no leading zeros.
     let added = account_edits_to_diff(&api.store.state_view(head)?, &batches.concat())?;
-    Ok(encode_state_diff(&existing.merged_with_later(&added)).len() <= HEAD_EDIT_BYTES_MAX)
+    Ok(encode_state_diff(&existing.merged_with_later(&added)).len()
+        <= DEVELOPMENT_HEAD_EDIT_BYTES_MAX)
 }
 
 /// Returns whether one log entry can write all of the accounts.

@@ -1,18 +1,20 @@
 //! Pauses mining for the load of a saved state or for a reorganisation, and keeps the lease on that
-//! pause.
+//! pause for as long as the work makes progress.
 
 use super::chain_commands::{execute_dev_command, with_mining_paused};
 use blockraft_primitives::{
     ClusterVersion, DevelopmentCommand as Command, DevelopmentCommandOutcome as Outcome,
     DevelopmentControlChange, LoadId,
     limits::{
-        DEVELOPMENT_LOAD_LEASE_SECONDS, DEVELOPMENT_LOAD_WAIT_SECONDS_MAX, NO_LEADER_TIMEOUT_MS,
+        DEVELOPMENT_LOAD_LEASE_SECONDS, DEVELOPMENT_LOAD_STALL_SECONDS_MAX,
+        DEVELOPMENT_LOAD_WAIT_SECONDS_MAX, NO_LEADER_TIMEOUT_MS,
     },
 };
 use blockraft_rpc::extension::{RpcApi, RpcError, RpcResult};
 use std::{sync::Arc, time::Duration};
 use tokio::{
     runtime::Handle,
+    sync::watch,
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
@@ -23,20 +25,57 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 const FREE_LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The progress of work that pauses mining. Without progress, the pause and the work end.
+#[derive(Clone)]
+pub(super) struct PauseProgress(watch::Sender<&'static str>);
+
+impl PauseProgress {
+    pub(super) fn new() -> Self {
+        Self(watch::Sender::new("starting"))
+    }
+
+    /// Records that a step has ended, and that the next one is this activity.
+    pub(super) fn begin_step(&self, activity: &'static str) {
+        self.0.send_replace(activity);
+    }
+}
+
+/// Measures how long a step has taken. It counts renewals instead of reading a clock, so the time
+/// in which the process was suspended is not held against the work.
+struct StepTimer {
+    activity: watch::Receiver<&'static str>,
+    elapsed: Duration,
+}
+
+impl StepTimer {
+    fn new(progress: &PauseProgress) -> Self {
+        Self { activity: progress.0.subscribe(), elapsed: Duration::ZERO }
+    }
+
+    /// Counts one interval between renewals, and returns the step's activity if it has stalled.
+    fn tick(&mut self) -> Option<&'static str> {
+        let activity = self.activity.borrow_and_update();
+        self.elapsed =
+            if activity.has_changed() { Duration::ZERO } else { self.elapsed + RENEWAL_INTERVAL };
+        (self.elapsed.as_secs() >= DEVELOPMENT_LOAD_STALL_SECONDS_MAX).then_some(*activity)
+    }
+}
+
 /// The pause of a running load, from cluster version 8 on. Dropping it ends the pause.
 pub(super) struct LoadPause {
     api: Arc<RpcApi>,
     /// The load's id; `None` below cluster version 9, where a pause has no owner.
     lease: Option<LoadId>,
-    /// The task that renews the pause. Dropping the set stops it.
-    renewals: JoinSet<()>,
+    /// The task that renews the pause, and ends with the activity of a stalled step. Dropping the
+    /// set stops it.
+    renewals: JoinSet<&'static str>,
     /// Whether the pause may have begun, and the load has not tried to end it yet.
     needs_release: bool,
 }
 
 impl LoadPause {
     /// Pauses interval mining. From cluster version 9 on, it first waits for a running load.
-    pub(super) async fn begin(api: &Arc<RpcApi>) -> RpcResult<Self> {
+    pub(super) async fn begin(api: &Arc<RpcApi>, progress: &PauseProgress) -> RpcResult<Self> {
         let has_leases = api.store.settings().cluster_version() >= ClusterVersion::V9;
         let lease = has_leases.then_some(api.development_backend()?.new_load_id());
         let mut pause =
@@ -53,13 +92,28 @@ impl LoadPause {
                 Command::LoadBlocks(Vec::new())
             }
         };
-        pause.renewals.spawn(renew_periodically(api.clone(), renewal));
+        pause.renewals.spawn(renew_until_stalled(api.clone(), renewal, StepTimer::new(progress)));
         Ok(pause)
     }
 
     /// Returns the id with which the load must wrap its commands, if it has a lease.
     pub(super) fn lease(&self) -> Option<LoadId> {
         self.lease
+    }
+
+    /// Runs the work for which mining is paused, and abandons it once a step has stalled.
+    pub(super) async fn run<T>(
+        &mut self,
+        work: impl Future<Output = RpcResult<T>>,
+    ) -> RpcResult<T> {
+        tokio::select! {
+            result = work => result,
+            Some(stalled) = self.renewals.join_next() => {
+                let error = stall_error(stalled.map_err(RpcError::internal)?);
+                tracing::warn!(%error, "abandoned a test method that had paused mining");
+                Err(error)
+            }
+        }
     }
 
     /// Resumes interval mining, and returns the load's result. The loss of the lease replaces any
@@ -101,9 +155,10 @@ impl Drop for LoadPause {
 }
 
 /// Pauses instant blocks during `work`. From cluster version 9 on, the pause has a lease, so it
-/// also ends if this member dies.
+/// also ends if this member dies, or if `progress` stalls.
 pub(super) async fn with_instant_blocks_paused<T>(
     api: &Arc<RpcApi>,
+    progress: &PauseProgress,
     work: impl Future<Output = RpcResult<T>>,
 ) -> RpcResult<T> {
     if api.store.settings().cluster_version() < ClusterVersion::V9 {
@@ -112,11 +167,11 @@ pub(super) async fn with_instant_blocks_paused<T>(
         return with_mining_paused(api, pause, resume, work).await;
     }
 
-    let pause = LoadPause::begin(api).await?;
+    let mut pause = LoadPause::begin(api, progress).await?;
     let load = pause.lease.expect("the cluster version never falls");
     let command = Box::new(Command::Set(DevelopmentControlChange::PauseInstantBlocks));
     execute_dev_command(api, Command::WithLoadLease { load, command }).await?;
-    let result = work.await;
+    let result = pause.run(work).await;
 
     // The work does not depend on the lease, and the leader ends one that was not released.
     if let Err(error) = pause.end(Ok(())).await {
@@ -131,6 +186,13 @@ pub(super) fn lost_lease_error() -> RpcError {
         "the load has lost its lease and is incomplete: its node did not reach a leader in time \
          ({DEVELOPMENT_LOAD_LEASE_SECONDS} s, or less after an election), or the chain was rolled \
          back or reset; load the state again"
+    ))
+}
+
+fn stall_error(activity: &str) -> RpcError {
+    RpcError::server(format!(
+        "no progress for {DEVELOPMENT_LOAD_STALL_SECONDS_MAX} s while {activity}: the work is \
+         incomplete, and mining has resumed; remove the cause, and repeat the request"
     ))
 }
 
@@ -153,12 +215,19 @@ async fn acquire_lease(api: &RpcApi, load: LoadId) -> RpcResult<()> {
     Ok(())
 }
 
-/// Sends renewals until the task is aborted. None waits for the previous one, which may be queued
-/// behind a large entry, or wait for a leader that has died.
-async fn renew_periodically(api: Arc<RpcApi>, renewal: Command) {
+/// Sends renewals until a step stalls, and returns its activity. No renewal waits for the previous
+/// one, which may be queued behind a large entry, or wait for a leader that has died.
+async fn renew_until_stalled(
+    api: Arc<RpcApi>,
+    renewal: Command,
+    mut timer: StepTimer,
+) -> &'static str {
     let mut in_flight = JoinSet::new();
     loop {
         sleep(RENEWAL_INTERVAL).await;
+        if let Some(activity) = timer.tick() {
+            return activity;
+        }
         while in_flight.try_join_next().is_some() {}
 
         let api = api.clone();
@@ -168,5 +237,23 @@ async fn renew_periodically(api: Arc<RpcApi>, renewal: Command) {
             // If the lease is lost, the load's next command reports that.
             let _ = timeout(limit, execute_dev_command(&api, renewal)).await;
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_progress_keeps_a_pause_beyond_the_stall_limit() {
+        let progress = PauseProgress::new();
+        let mut timer = StepTimer::new(&progress);
+        for _ in 0..3 {
+            progress.begin_step("fetching");
+            for _ in 0..DEVELOPMENT_LOAD_STALL_SECONDS_MAX / RENEWAL_INTERVAL.as_secs() {
+                assert_eq!(timer.tick(), None);
+            }
+        }
+        assert_eq!(timer.tick(), Some("fetching"));
     }
 }

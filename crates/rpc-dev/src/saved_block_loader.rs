@@ -6,12 +6,11 @@ use super::{
         split_into_batches, whole_account_edits,
     },
     chain_commands::{chain_time_seconds, execute_dev_command},
-    load_pause::lost_lease_error,
-    state_dump_index::IndexedStateDump,
+    load_pause::{PauseProgress, lost_lease_error},
+    state_dump_index::{ACCOUNTS_ONLY_ADVICE, IndexedStateDump},
 };
 use alloy_consensus::{EMPTY_ROOT_HASH, Header, Sealed};
 use alloy_primitives::{B256, keccak256};
-use blockraft_api::DevelopmentError;
 use blockraft_execution::{BlockAttributes, next_block_header};
 use blockraft_primitives::{
     AccountEdit, ClusterVersion, DevelopmentCommand as Command,
@@ -24,10 +23,34 @@ use blockraft_primitives::{
     },
 };
 use blockraft_rpc::extension::{RpcApi, RpcError, RpcResult};
+use blockraft_upstream::UpstreamStateKey;
+use futures::{TryStreamExt, stream::FuturesUnordered};
 use std::{mem::take, sync::Arc};
 
 /// How often accounts are staged for a block of their own. Any other block discards them.
 const STAGING_ATTEMPT_COUNT_MAX: usize = 3;
+/// The number of a forked chain's accounts whose arrival counts as progress.
+const FETCH_STEP_ACCOUNT_COUNT: usize = 100;
+/// The number of missing blocks whose mining counts as progress.
+const MINING_STEP_BLOCK_COUNT: u64 = 1_000;
+
+/// The result of loading a saved state. All of its accounts were loaded.
+#[derive(Debug)]
+pub struct StateLoadReport {
+    /// The reason why the chain lacks some of the saved history, if it does.
+    pub dropped_history: Option<String>,
+    pub(super) state: IndexedStateDump,
+}
+
+impl StateLoadReport {
+    /// Returns the message for the user about the history that the chain lacks, if any.
+    pub fn warning(&self) -> Option<String> {
+        let reason = self.dropped_history.as_ref()?;
+        Some(format!(
+            "all accounts of the saved state were loaded, but history was dropped: {reason}"
+        ))
+    }
+}
 
 /// How the user has requested a load.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -53,12 +76,9 @@ pub(super) struct SavedBlockLoader {
     /// The blocks that lacked their states in the saved chain. `None` if the file gives no state of
     /// the remaining blocks but the last.
     saved_ranges: Option<LoadedBlockRanges>,
-    /// Whether the chain has refused a batch, so that only empty blocks remain.
-    replaces_blocks: bool,
-    /// The number of the state dump's transactions that the chain now contains.
-    restored_tx_count: usize,
-    /// Messages for the user about the history that was lost.
-    pub(super) warnings: Vec<String>,
+    progress: PauseProgress,
+    /// The first reason why the chain lacks some of the saved history.
+    dropped_history: Option<String>,
 }
 
 /// The blocks of one log entry.
@@ -69,7 +89,6 @@ struct SavedBlockBatch {
     blocks: Vec<LoadedBlock>,
     /// Whether the last block has all of the saved accounts.
     has_accounts: bool,
-    tx_count: usize,
 }
 
 impl SavedBlockLoader {
@@ -79,6 +98,7 @@ impl SavedBlockLoader {
         origin: StateLoadOrigin,
         is_version_8: bool,
         lease: Option<LoadId>,
+        progress: PauseProgress,
     ) -> Self {
         Self {
             api,
@@ -88,21 +108,22 @@ impl SavedBlockLoader {
             lease,
             next: 0,
             saved_ranges: None,
-            replaces_blocks: false,
-            restored_tx_count: 0,
-            warnings: Vec::new(),
+            progress,
+            dropped_history: None,
         }
     }
 
     /// Advances the chain to the saved height and time, and writes the accounts.
-    pub(super) async fn run(mut self) -> RpcResult<Self> {
+    pub(super) async fn run(mut self) -> RpcResult<StateLoadReport> {
+        self.fetch_forked_accounts().await?;
+        self.progress.begin_step("comparing the saved state with the chain");
         self = run_blocking(move || self.prepare()).await?;
         let height = self.state.index.height();
         let first = self.next;
         self = self.advance_chain().await?;
-        if self.state.index.has_unloadable_history && self.warnings.is_empty() {
+        if self.state.index.has_unloadable_history {
             self.warn_of_dropped_history(
-                "it has historical states or records that are not supported",
+                "some blocks are of an unknown form, or do not match the saved receipts",
             );
         }
 
@@ -110,39 +131,72 @@ impl SavedBlockLoader {
         if first <= height {
             self.extend_range_to_accounts(first, added_block.unwrap_or(height)).await?;
         }
-        Ok(self)
+        Ok(StateLoadReport { dropped_history: self.dropped_history, state: self.state })
     }
 
-    /// Returns whether the chain has all of the saved history.
-    pub(super) fn is_complete(&self) -> bool {
-        let index = &self.state.index;
-        !index.has_unloadable_history
-            && self.restored_tx_count >= index.outcome_ranges.len()
-            && self.api.store.head_number() >= index.height()
+    /// Fetches the saved accounts from a fork's upstream, because their edits depend on them.
+    async fn fetch_forked_accounts(&self) -> RpcResult<()> {
+        const ACTIVITY: &str = "waiting for the forked chain's provider";
+        let Some(base) = self.api.fork_backend() else { return Ok(()) };
+        let api = self.api.clone();
+        let saved: Vec<_> = self.state.index.accounts.keys().copied().collect();
+        let remote =
+            run_blocking(move || Ok(api.store.accounts_without_local_state(saved.into_iter())))
+                .await?;
+
+        let mut fetches = FuturesUnordered::new();
+        for addresses in remote.chunks(FETCH_STEP_ACCOUNT_COUNT) {
+            let keys: Vec<_> = addresses.iter().copied().map(UpstreamStateKey::Account).collect();
+            fetches.push(base.fetch(keys));
+        }
+        self.progress.begin_step(ACTIVITY);
+        while fetches.try_next().await?.is_some() {
+            self.progress.begin_step(ACTIVITY);
+        }
+        Ok(())
     }
 
-    /// Selects the state dump's blocks to append, and reconciles its accounts with the chain.
+    /// Checks that the chain can reach the saved height, and reconciles the saved accounts with it.
     /// Blocking.
     fn prepare(mut self) -> RpcResult<Self> {
         let height = self.state.index.height();
         self.compare_with_chain(height)?;
-        let store = &self.api.store;
-        let index = &mut self.state.index;
-        let head = store.head_number();
-        index.block_ranges.retain(|number, _| (self.next..=height).contains(number));
+        self.check_missing_blocks(height)?;
         if !self.api.rules.load_state_preserves_nonces {
             return Ok(self);
         }
         // anvil never lowers a nonce: the transactions of the chain stay.
-        let view = store.state_view(head)?;
-        for (address, account) in &mut index.accounts {
+        let view = self.api.store.state_view(self.api.store.head_number())?;
+        for (address, account) in &mut self.state.index.accounts {
             account.nonce = account.nonce.max(view.account(*address)?.unwrap_or_default().nonce);
         }
-        // A fork at a transaction has already built its first block.
-        let head_tx_count = store.block(head)?.map_or(0, |block| block.transactions.len());
-        self.restored_tx_count =
-            index.outcome_ranges.range((head, 0)..(head, head_tx_count)).count();
         Ok(self)
+    }
+
+    /// Refuses a state that lacks a block with receipts, or more blocks than can be mined.
+    fn check_missing_blocks(&self, height: u64) -> RpcResult<()> {
+        if height < self.next {
+            return Ok(());
+        }
+        let index = &self.state.index;
+        let outcomes = index.outcome_ranges.range((self.next, 0)..=(height, usize::MAX));
+        for (&(number, _), _) in outcomes {
+            if !index.block_ranges.contains_key(&number) {
+                let reason = format!("block {number} is missing, although it has receipts");
+                return Err(unloadable_history_error(&reason));
+            }
+        }
+
+        let saved_count = index.block_ranges.range(self.next..=height).count() as u64;
+        let missing_count = height - self.next + 1 - saved_count;
+        if missing_count > DEVELOPMENT_MINED_BLOCK_COUNT_MAX {
+            return Err(unloadable_history_error(&format!(
+                "{missing_count} blocks up to {height} are missing, and at most \
+                 {DEVELOPMENT_MINED_BLOCK_COUNT_MAX} can be mined; load the state into a fork of \
+                 its chain, or with `blockraft anvil --load-state FILE`, which starts at its height"
+            )));
+        }
+        Ok(())
     }
 
     /// Finds the blocks that will lack their states, and warns of saved transactions whose heights
@@ -199,7 +253,7 @@ impl SavedBlockLoader {
     }
 
     /// Advances the chain to the state dump's height and time, and never moves either backwards.
-    /// Blocks that are missing or cannot be restored are replaced by empty ones.
+    /// Blocks that the state dump omits are empty.
     async fn advance_chain(mut self) -> RpcResult<Self> {
         let api = self.api.clone();
         let height = self.state.index.height();
@@ -207,31 +261,25 @@ impl SavedBlockLoader {
         let now = chain_time_seconds(&api)?.max(head_time);
         let mut is_clock_moved = false;
 
-        let saved_count = self.state.index.block_ranges.len() as u64;
-        if height.saturating_sub(self.next - 1 + saved_count) > DEVELOPMENT_MINED_BLOCK_COUNT_MAX {
-            self.warn_of_dropped_history(&format!(
-                "too many blocks are missing to restore its block number {height}"
-            ));
-        } else {
-            for range in self.saved_ranges.clone().unwrap_or_default().as_slice() {
-                self.mark_in_advance(range.first, range.last).await?;
+        for range in self.saved_ranges.clone().unwrap_or_default().as_slice() {
+            self.mark_in_advance(range.first, range.last).await?;
+        }
+        while self.next <= height {
+            if self.saved_ranges.is_none() {
+                self.mark_in_advance(self.next, height).await?;
             }
-            while self.next <= height {
-                if self.saved_ranges.is_none() {
-                    self.mark_in_advance(self.next, height).await?;
-                }
-                if !self.can_load(self.next) {
-                    is_clock_moved |= self.mine_missing_blocks().await?;
-                    continue;
-                }
-                let (loader, batch) = run_blocking(move || {
-                    let batch = self.read_batch();
-                    Ok((self, batch))
-                })
-                .await?;
-                self = loader;
-                self.append(batch).await?;
+            if !self.can_load(self.next) {
+                is_clock_moved |= self.mine_missing_blocks().await?;
+                continue;
             }
+            self.progress.begin_step("reading saved blocks");
+            let (loader, batch) = run_blocking(move || {
+                let batch = self.read_batch()?;
+                Ok((self, batch))
+            })
+            .await?;
+            self = loader;
+            self.append(batch).await?;
         }
 
         let timestamp = self.state.index.timestamp();
@@ -259,14 +307,15 @@ impl SavedBlockLoader {
     /// Mines the next missing blocks. Returns whether that has set the chain's clock.
     async fn mine_missing_blocks(&mut self) -> RpcResult<bool> {
         let timestamp = self.state.timestamp_from(self.next);
-        while self.next <= self.state.index.height() && !self.can_load(self.next) {
+        let last = self.state.index.height().min(self.next + MINING_STEP_BLOCK_COUNT - 1);
+        while self.next <= last && !self.can_load(self.next) {
             self.next += 1;
         }
         self.mine_up_to(self.next - 1, timestamp).await
     }
 
     /// Reads the next consecutive blocks, as many as fit into a log entry. Blocking.
-    fn read_batch(&mut self) -> SavedBlockBatch {
+    fn read_batch(&mut self) -> RpcResult<SavedBlockBatch> {
         let height = self.state.index.height();
         let mut batch = SavedBlockBatch::default();
         let mut parent = self.api.store.head().into_inner();
@@ -275,10 +324,10 @@ impl SavedBlockLoader {
             if !self.can_load(number) {
                 break;
             }
-            let (mut block, tx_count) = match self.read_block(number, parent) {
-                Ok(read) => read,
+            let mut block = match self.read_block(number, parent) {
+                Ok(block) => block,
                 Err(reason) => {
-                    self.skip_remaining_blocks(&reason);
+                    self.skip_remaining_blocks(&reason)?;
                     break;
                 }
             };
@@ -305,27 +354,21 @@ impl SavedBlockLoader {
             parent = block.header.clone();
             batch.blocks.push(LoadedBlock { block, mark: self.mark_of(number), staged });
             batch.has_accounts = has_accounts;
-            batch.tx_count += tx_count;
             if is_full || self.state.index.loaded_edits.contains_key(&number) {
                 break;
             }
         }
-        batch
+        Ok(batch)
     }
 
-    /// Returns a saved block, or an empty one in its place, with the number of its transactions.
-    /// The error is the reason why the history ends here. Blocking.
-    fn read_block(
-        &mut self,
-        number: u64,
-        parent: Header,
-    ) -> Result<(StateDumpBlock, usize), String> {
+    /// Returns a saved block, or an empty one if the state dump omits it. The error is the reason
+    /// why the history ends here. Blocking.
+    fn read_block(&mut self, number: u64, parent: Header) -> Result<StateDumpBlock, String> {
         if !self.state.index.block_ranges.contains_key(&number) {
-            return Ok((self.empty_block(number, parent), 0));
+            return Ok(self.empty_block(number, parent));
         }
         let read = self.state.read_block(number);
-        let (block, tx_count) =
-            read.map_err(|error| format!("block {number} cannot be read: {error}"))?;
+        let block = read.map_err(|error| format!("block {number} cannot be read: {error}"))?;
 
         // Time may go back, but no hardfork may become inactive again.
         let spec = self.api.chain_spec();
@@ -339,7 +382,7 @@ impl SavedBlockLoader {
                 return Err(format!("a block's timestamp is earlier than its parent's{advice}"));
             }
         }
-        Ok((block, tx_count))
+        Ok(block)
     }
 
     fn empty_block(&self, number: u64, parent: Header) -> StateDumpBlock {
@@ -363,7 +406,7 @@ impl SavedBlockLoader {
 
     /// Appends a batch, or prepares to continue without it.
     async fn append(&mut self, batch: SavedBlockBatch) -> RpcResult<()> {
-        let SavedBlockBatch { staging, blocks, has_accounts, tx_count } = batch;
+        let SavedBlockBatch { staging, blocks, has_accounts } = batch;
         if blocks.is_empty() {
             return Ok(());
         }
@@ -380,13 +423,11 @@ impl SavedBlockLoader {
             Command::Restore(blocks.into_iter().map(|loaded| loaded.block).collect())
         };
         let command = self.with_lease(command);
-        let outcome = match self.api.development_backend()?.execute_command(command).await {
-            Err(DevelopmentError::ForkPreparationFailed(error)) => {
-                Outcome::Refused(error.to_string())
-            }
-            Ok(Outcome::LoadLeaseNotHeld) => return Err(lost_lease_error()),
-            outcome => outcome?,
-        };
+        self.progress.begin_step("appending saved blocks");
+        let outcome = self.api.development_backend()?.execute_command(command).await?;
+        if outcome == Outcome::LoadLeaseNotHeld {
+            return Err(lost_lease_error());
+        }
 
         self.next = self.api.store.head_number() + 1;
         if self.next < first {
@@ -396,18 +437,14 @@ impl SavedBlockLoader {
         }
         match outcome {
             // Empty blocks would be refused for the same reason.
-            Outcome::Refused(reason) if self.replaces_blocks => {
+            Outcome::Refused(reason) if self.state.index.block_ranges.is_empty() => {
                 return Err(RpcError::server(reason));
             }
-            Outcome::Refused(reason) => {
-                self.replaces_blocks = true;
-                self.skip_remaining_blocks(&reason);
-            }
+            Outcome::Refused(reason) => self.skip_remaining_blocks(&reason)?,
             Outcome::LoadConflict if self.next == first => {}
             Outcome::LoadConflict => self.saved_ranges = None,
             _ => {
                 self.next = first + roots.len() as u64;
-                self.restored_tx_count += tx_count;
                 if has_accounts {
                     self.state.index.accounts.clear();
                 }
@@ -419,7 +456,7 @@ impl SavedBlockLoader {
             let stored = self.api.store.header(number)?;
             let is_lost = root != EMPTY_ROOT_HASH
                 && stored.is_some_and(|header| header.transactions_root != root);
-            if is_lost && self.warnings.is_empty() {
+            if is_lost {
                 self.warn_of_dropped_history("other clients have added blocks during the load");
             }
         }
@@ -432,6 +469,7 @@ impl SavedBlockLoader {
         let accounts = take(&mut self.state.index.accounts);
         let api = self.api.clone();
         let is_version_8 = self.is_version_8;
+        self.progress.begin_step("comparing the saved accounts with the chain");
         let (batches, needs_block) = run_blocking(move || {
             let batches = batched_account_edits(&api, accounts)?;
             let needs_block = is_version_8 && !edits_fit_next_block(&api, &batches)?;
@@ -556,6 +594,7 @@ impl SavedBlockLoader {
 
     /// Executes a command of this load, and fails if the load has lost its lease.
     async fn execute(&self, command: Command) -> RpcResult<Outcome> {
+        self.progress.begin_step("writing the saved state to the chain");
         match execute_dev_command(&self.api, self.with_lease(command)).await? {
             Outcome::LoadLeaseNotHeld => Err(lost_lease_error()),
             outcome => Ok(outcome),
@@ -570,18 +609,23 @@ impl SavedBlockLoader {
     }
 
     fn warn_of_dropped_history(&mut self, reason: &str) {
-        self.warnings.push(format!(
-            "all accounts of the saved state were loaded, but history was dropped: {reason}"
-        ));
+        self.dropped_history.get_or_insert_with(|| reason.to_owned());
     }
 
-    /// Drops the blocks that have not been appended. Empty blocks replace them.
-    fn skip_remaining_blocks(&mut self, reason: &str) {
+    /// Drops the blocks that have not been appended, so that empty blocks replace them. Fails if
+    /// that would lose receipts or states.
+    fn skip_remaining_blocks(&mut self, reason: &str) -> RpcResult<()> {
+        if !self.state.index.may_replace_blocks() {
+            return Err(unloadable_history_error(reason));
+        }
         self.warn_of_dropped_history(reason);
         self.state.index.block_ranges.clear();
-        self.saved_ranges = None;
-        self.state.index.has_unloadable_history = true;
+        Ok(())
     }
+}
+
+fn unloadable_history_error(reason: &str) -> RpcError {
+    RpcError::server(format!("cannot load the saved blocks: {reason}; {ACCOUNTS_ONLY_ADVICE}"))
 }
 
 /// Returns the id by which a block refers to staged accounts.
@@ -589,8 +633,8 @@ fn staging_id(edits: &[AccountEdit]) -> B256 {
     keccak256(serde_json::to_vec(edits).expect("edits always serialise"))
 }
 
-/// Runs work on a blocking thread without a timeout, because its duration grows with the size of
-/// the state.
+/// Runs work on a blocking thread without the timeout of a read, because its duration grows with
+/// the size of the state.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> RpcResult<T> + Send + 'static,
 ) -> RpcResult<T> {

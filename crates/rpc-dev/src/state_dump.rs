@@ -1,19 +1,19 @@
 //! Writes the accounts and blocks of the chain in anvil's format, for `anvil_dumpState` and for
 //! state files.
 
-use super::state_dump_format::{
-    SavedAccount, SavedBlock, SavedForkOrigin, SavedLoadedRange, SavedTransaction, SavedTxInfo,
-    SavedTxOutcome,
+use super::{
+    preserved_records::PreservedRecords,
+    state_dump_format::{
+        SavedAccount, SavedBlock, SavedForkOrigin, SavedLoadedRange, SavedTransaction, SavedTxInfo,
+        SavedTxOutcome,
+    },
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, AccountEdit, ForkBaseValue, MemoryState, SealedBlock,
-    StateDiff, StateReadError, StateReader,
-    limits::{
-        DEVELOPMENT_RPC_MESSAGE_BYTES_MAX, DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX,
-        DEVELOPMENT_STATE_DUMP_BYTES_MAX,
-    },
+    Account, AccountChange, AccountDiff, AccountEdit, ClusterGenesis, ForkBaseValue, MemoryState,
+    SealedBlock, StateDiff, StateReadError, StateReader,
+    limits::{DEVELOPMENT_RPC_MESSAGE_BYTES_MAX, DEVELOPMENT_STATE_DUMP_BYTES_MAX},
 };
 use blockraft_rpc::extension::{RpcApi, RpcError, RpcResult, to_consensus_receipt};
 use flate2::{Compression, write::GzEncoder};
@@ -21,9 +21,6 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use std::io::{self, BufWriter, IntoInnerError, Write};
 
-/// The maximum number of attempts to read all accounts while the head does not move. The last
-/// attempt is always accepted.
-const STATE_READ_ATTEMPTS_MAX: usize = 4;
 /// The maximum size in bytes of the state fetched from a fork's upstream that a state dump
 /// includes.
 const BASE_VALUE_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -33,7 +30,7 @@ pub(super) fn dump_state(api: &RpcApi) -> RpcResult<Bytes> {
     let compress = || -> io::Result<Vec<u8>> {
         let gzip = GzEncoder::new(Vec::new(), Compression::fast());
         let mut out = BufWriter::new(SizeLimitedGzipWriter { gzip, json_bytes: 0 });
-        write_state_json(api, &mut out)?;
+        write_state_json(api, None, &mut PreservedRecords::default(), &mut out)?;
         out.into_inner().map_err(IntoInnerError::into_error)?.gzip.finish()
     };
     let compressed = api.store.read_with_stable_head(compress);
@@ -68,33 +65,45 @@ impl Write for SizeLimitedGzipWriter {
 }
 
 /// Writes the JSON of the chain's state. It holds all accounts in memory, but only one block at a
-/// time.
-pub(super) fn write_state_json(api: &RpcApi, out: &mut dyn Write) -> io::Result<()> {
-    let (head, mut state) = read_head_and_state(api).map_err(to_io_error)?;
-    if let Some(edits) = api
-        .store
-        .development_state()
-        .account_edits_at_block(head.number)
-        .filter(|_| api.fork_backend().is_some())
-    {
-        include_cleared_values(&mut state, &edits.merged_diff());
+/// time. A file also gets the `genesis`, so that its chain can continue under other flags.
+pub(super) fn write_state_json(
+    api: &RpcApi,
+    genesis: Option<&ClusterGenesis>,
+    preserved: &mut PreservedRecords,
+    out: &mut dyn Write,
+) -> io::Result<()> {
+    let (head, mut state) = api.store.dump_state().map_err(to_io_error)?;
+    if let Some(edits) = api.store.development_state().account_edits_at_block(head.number) {
+        include_cleared_values(api, &mut state, &edits.merged_diff());
     }
+    preserved.drop_unwound(api)?;
+
     write!(out, r#"{{"block":{},"accounts":{{"#, block_env_json(api, &head))?;
     write_accounts(out, state)?;
     // The blocks always include the head, because anvil refuses a state that lacks it.
     write!(out, r#"}},"best_block_number":{},"blocks":["#, head.number)?;
     let mut separator = "";
     for_each_saved_block(api, &head, |block| {
-        write_prefixed_json(out, &mut separator, &saved_block(api, block).map_err(to_io_error)?)
+        let changes = block_account_changes(api, block.number()).map_err(to_io_error)?;
+        if preserved.contains(block) {
+            out.write_all(std::mem::replace(&mut separator, ",").as_bytes())?;
+            return preserved.write_block(block, &changes, out);
+        }
+        write_prefixed_json(out, &mut separator, &saved_block(block, changes))
     })?;
     write!(out, r#"],"transactions":["#)?;
     separator = "";
     for_each_saved_block(api, &head, |block| {
+        if preserved.contains(block) {
+            return preserved.write_outcomes(block, &mut separator, out);
+        }
         (0..block.transactions.len()).try_for_each(|index| {
             write_prefixed_json(out, &mut separator, &saved_outcome(block, index))
         })
     })?;
     write!(out, "]")?;
+    preserved.write_historical_states(out)?;
+
     if api.rules.saves_all_blocks {
         let ranges = saved_loaded_ranges(api, head.number).map_err(to_io_error)?;
         write_prefixed_json(out, &mut r#","blockraft_loaded_blocks":"#, &ranges)?;
@@ -103,6 +112,11 @@ pub(super) fn write_state_json(api: &RpcApi, out: &mut dyn Write) -> io::Result<
         write_prefixed_json(out, &mut r#","blockraft_fork":"#, &fork)?;
         let values = known_base_values(api).map_err(to_io_error)?;
         write_prefixed_json(out, &mut r#","blockraft_base_values":"#, &values)?;
+    } else if let Some(genesis) = genesis
+        && genesis.hash() == api.store.genesis().hash()
+    {
+        write!(out, r#","blockraft_genesis":"#)?;
+        genesis.write_json(out)?;
     }
     write!(out, "}}")
 }
@@ -127,16 +141,20 @@ fn saved_loaded_ranges(api: &RpcApi, head: u64) -> Result<Vec<SavedLoadedRange>,
     Ok(ranges)
 }
 
-/// Adds the accounts and slots that edits have cleared to `state`. On a fork, a value that is left
-/// out would be the upstream's again.
-fn include_cleared_values(state: &mut MemoryState, edits: &StateDiff) {
+/// Adds the accounts and slots that the head's edits have cleared to `state`, if the genesis or a
+/// fork's upstream may have them. A load would otherwise bring those values back.
+fn include_cleared_values(api: &RpcApi, state: &mut MemoryState, edits: &StateDiff) {
+    let genesis = api.store.state_view_with_edits(api.store.genesis().header.number, None);
+    let genesis = genesis.ok().filter(|_| api.fork_backend().is_none());
     for AccountDiff { address, storage, .. } in &edits.accounts {
+        if genesis.as_ref().is_some_and(|genesis| matches!(genesis.account(*address), Ok(None))) {
+            continue;
+        }
         state.accounts.entry(*address).or_default();
-        state
-            .storage
-            .entry(*address)
-            .or_default()
-            .extend(storage.iter().map(|it| (it.slot, it.value)));
+        let slots = state.storage.entry(*address).or_default();
+        for change in storage {
+            slots.entry(change.slot).or_insert(change.value);
+        }
     }
 }
 
@@ -177,19 +195,13 @@ fn for_each_saved_block(
     // The chain of `dev` may be long, and is kept in its data directory.
     let genesis = api.store.genesis().header.number;
     let first = if api.rules.saves_all_blocks { genesis } else { head.number };
-    let loaded = api.store.development_state().loaded_blocks.clone();
     let mut parent = None;
     for number in first..=head.number {
         let block = api.store.block(number).map_err(to_io_error)?.ok_or_else(unwound)?;
         if parent.replace(block.hash()).is_some_and(|hash| hash != block.header.parent_hash) {
             return Err(unwound());
         }
-        let is_recent = head.number - number < DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX;
-        let has_loaded_accounts =
-            loaded.ends_at(number) || loaded.ends_at(number.saturating_sub(1));
-        if is_recent || number == first || has_loaded_accounts || !block.transactions.is_empty() {
-            visit(&block)?;
-        }
+        visit(&block)?;
     }
     if parent == Some(head.hash()) { Ok(()) } else { Err(unwound()) }
 }
@@ -213,30 +225,19 @@ fn known_base_values(api: &RpcApi) -> RpcResult<Vec<ForkBaseValue>> {
     Ok(values)
 }
 
-fn read_head_and_state(api: &RpcApi) -> RpcResult<(Sealed<Header>, MemoryState)> {
-    for _ in 1..STATE_READ_ATTEMPTS_MAX {
-        let head = api.store.head();
-        let state = api.store.dump_state()?;
-        if api.store.head_number() == head.number {
-            return Ok((head, state));
-        }
-    }
-    Ok((api.store.head(), api.store.dump_state()?))
-}
-
-fn saved_block(api: &RpcApi, block: &SealedBlock) -> RpcResult<SavedBlock> {
+fn saved_block(block: &SealedBlock, changes: Vec<AccountEdit>) -> SavedBlock {
     let transactions = block.transactions.iter().map(|tx| SavedTransaction::WithSender {
         transaction: tx.inner().clone(),
         // With a sender here, anvil would give the transaction another hash.
         impersonated_sender: None,
     });
-    Ok(SavedBlock {
+    SavedBlock {
         header: block.header.inner().clone(),
         transactions: transactions.collect(),
         ommers: Vec::new(),
         withdrawals: block.withdrawals.clone(),
-        changes: block_account_changes(api, block.number())?,
-    })
+        changes,
+    }
 }
 
 /// Returns the new values of the accounts and slots that a block changed; none if its parent's
@@ -283,7 +284,8 @@ fn read_as_edit(
     includes_code: bool,
     slots: impl Iterator<Item = U256>,
 ) -> Result<AccountEdit, StateReadError> {
-    let account = state.account(address)?.unwrap_or_default();
+    let existing = state.account(address)?;
+    let account = existing.unwrap_or_default();
     let code = || if account.has_code() { state.code(account.code_hash) } else { Ok(Bytes::new()) };
     let slots = slots.map(|slot| Ok((slot, state.storage(address, slot)?)));
     Ok(AccountEdit {
@@ -292,6 +294,7 @@ fn read_as_edit(
         balance: Some(account.balance),
         code: includes_code.then(code).transpose()?,
         storage: slots.collect::<Result<_, StateReadError>>()?,
+        keeps_storage: existing.is_some_and(|account| account.is_empty()),
         ..AccountEdit::default()
     })
 }

@@ -3,45 +3,38 @@
 //! One pass over the JSON keeps the accounts, and the position of each block and transaction
 //! outcome. These may be in any order, and are read again when the chain takes them.
 
-use super::state_dump_format::{
-    SavedAccount, SavedBlock, SavedForkOrigin, SavedHead, SavedLoadedRange,
+mod outline;
+
+use super::{
+    state_dump_format::{SavedAccount, SavedBlock, SavedForkOrigin, SavedHead},
+    state_dump_source::{SeekableJsonSource, SpoolingReader, copy_range, new_spool, read_record},
 };
 use alloy_consensus::Header;
 use alloy_eips::eip7840::BlobParams;
 use alloy_primitives::{Address, B256, U64, U256};
 use blockraft_primitives::{
-    AccountEdit, ForkBaseValue, JsonKeyPath, LoadedBlockRange, LoadedBlockRanges, StateDumpBlock,
-    parse_json,
+    AccountEdit, ClusterGenesis, ForkBaseValue, LoadedBlockRange, LoadedBlockRanges, StateDumpBlock,
 };
-use serde::{
-    Deserialize, Deserializer,
-    de::{
-        DeserializeOwned, DeserializeSeed, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor,
-    },
-};
-use serde_json::value::RawValue;
+use outline::{StateDumpOutline, read_outline};
+use serde::{Deserialize, de::IgnoredAny};
 use std::{
     cell::Cell,
     collections::BTreeMap,
     fmt,
-    io::{self, BufReader, Read, Seek, SeekFrom},
+    io::{self, Read, Seek},
     ops::Range,
 };
 
-/// The size of the read buffer for indexing a state dump's JSON.
-const READ_BUFFER_BYTES: usize = 1 << 20;
-const GENESIS_ADVICE: &str = "accounts from `vm.dumpState` or a file of allocs belong under \
-    `alloc` in a genesis file, for --genesis (or anvil's --init)";
-
-/// A seekable reader of a state dump's JSON.
-trait SeekableJsonSource: Read + Seek + Send + Sync {}
-
-impl<T: Read + Seek + Send + Sync> SeekableJsonSource for T {}
+/// The end of an error about the history in a saved state.
+pub(super) const ACCOUNTS_ONLY_ADVICE: &str =
+    "to load only the accounts, remove every key but `accounts` from the saved state";
+/// The key of a saved block's account changes.
+pub(super) const BLOCK_CHANGES_KEY: &str = "blockraft_changes";
 
 /// A state dump in anvil's format, indexed and ready to be loaded. Its memory grows with the
 /// accounts, and by some bytes for each transaction.
 pub struct IndexedStateDump {
-    source: Box<dyn SeekableJsonSource>,
+    pub(super) source: Box<dyn SeekableJsonSource>,
     pub(super) index: StateDumpIndex,
 }
 
@@ -60,8 +53,11 @@ pub(super) struct StateDumpIndex {
     /// The byte range of each transaction outcome in the JSON, by block number and transaction
     /// index.
     pub(super) outcome_ranges: BTreeMap<(u64, usize), Range<u64>>,
-    /// Whether the state dump has history that cannot be loaded: anvil's earlier states, records of
-    /// an unknown form, or transactions without an outcome.
+    /// The byte range of anvil's states of earlier blocks, which only anvil can use.
+    pub(super) historical_states: Option<Range<u64>>,
+    /// The byte range of the genesis file of the saved chain, which only this program saves.
+    genesis: Option<Range<u64>>,
+    /// Whether some blocks cannot be read, or their transactions and outcomes do not match.
     pub(super) has_unloadable_history: bool,
     /// The edits on top of blocks at which the saved chain had itself loaded a state.
     pub(super) loaded_edits: BTreeMap<u64, Vec<AccountEdit>>,
@@ -84,8 +80,36 @@ impl IndexedStateDump {
     /// Indexes a state dump, whose UTF-8 JSON begins at the source's position. Blocking.
     pub fn read(mut source: impl Read + Seek + Send + Sync + 'static) -> io::Result<Self> {
         let position = Cell::new(source.stream_position()?);
-        let index = build_index(&mut source, &position)?;
-        Ok(Self { source: Box::new(source), index })
+        let outline = read_outline(&mut source, &position)?;
+        Self::index_records(Box::new(source), outline)
+    }
+
+    /// Indexes a state dump from a stream of UTF-8 JSON. It keeps a copy, which is in a temporary
+    /// file unless it is small. Blocking.
+    pub fn read_stream(stream: impl Read) -> io::Result<Self> {
+        let mut reader = SpoolingReader { inner: stream, spool: new_spool() };
+        let outline = read_outline(&mut reader, &Cell::new(0))?;
+        Self::index_records(Box::new(reader.spool), outline)
+    }
+
+    /// Reads the genesis of the saved chain, if the state dump has it. Blocking.
+    pub fn read_genesis(&mut self) -> io::Result<Option<ClusterGenesis>> {
+        let Some(range) = &self.index.genesis else { return Ok(None) };
+        let mut json = Vec::new();
+        copy_range(&mut *self.source, range, &mut json)?;
+        ClusterGenesis::from_stored_json(&json[..]).map(Some).map_err(io::Error::other)
+    }
+
+    /// Returns whether the state dump lists an account.
+    pub fn has_account(&self, address: Address) -> bool {
+        self.index.accounts.contains_key(&address)
+    }
+
+    /// Returns the number of the block that the saved blocks follow, or of the saved head if there
+    /// are none.
+    pub fn base_block(&self) -> u64 {
+        let first = self.index.first_child_block;
+        first.map_or_else(|| self.index.height(), |first| first.saturating_sub(1))
     }
 
     /// Returns the number of the forked upstream block, if the state was saved from a fork.
@@ -126,18 +150,37 @@ impl IndexedStateDump {
             .map_or_else(|| self.index.timestamp(), |(block, _)| self.index.block_timestamps[block])
     }
 
-    /// Reads a block from the state dump, and returns it with the number of its transactions.
-    /// Blocking.
-    pub(super) fn read_block(&mut self, number: u64) -> io::Result<(StateDumpBlock, usize)> {
+    /// Reads a block from the state dump. Blocking.
+    pub(super) fn read_block(&mut self, number: u64) -> io::Result<StateDumpBlock> {
         let source = &mut *self.source;
         let block: SavedBlock = read_record(source, &self.index.block_ranges[&number])?;
         let ranges = (0..block.transactions.len())
             .map_while(|index| self.index.outcome_ranges.get(&(number, index)));
         let outcomes =
             ranges.map(|range| read_record(source, range)).collect::<io::Result<Vec<_>>>()?;
-        let count = outcomes.len();
-        self.index.has_unloadable_history |= count < block.transactions.len();
-        Ok((block.into_restored_block(outcomes), count))
+        let count = block.transactions.len().max(self.index.outcomes_of(number).count());
+        self.index.has_unloadable_history |= outcomes.len() < count;
+        Ok(block.into_restored_block(outcomes))
+    }
+
+    /// Adds the number of each block and the position of each transaction to the index.
+    fn index_records(
+        mut source: Box<dyn SeekableJsonSource>,
+        outline: StateDumpOutline,
+    ) -> io::Result<Self> {
+        let StateDumpOutline { mut index, blocks, outcomes } = outline;
+        for (position, range) in outcomes.into_iter().enumerate() {
+            let added = index.add_outcome(&mut *source, range);
+            added.map_err(|error| unreadable_record_error("transactions", position, &error))?;
+        }
+        for (position, range) in blocks.into_iter().enumerate() {
+            match index.add_block(&mut *source, range) {
+                Ok(()) => {}
+                Err(_) if index.may_replace_blocks() => index.has_unloadable_history = true,
+                Err(error) => return Err(unreadable_record_error("blocks", position, &error)),
+            }
+        }
+        Ok(Self { source, index })
     }
 }
 
@@ -147,143 +190,8 @@ impl fmt::Debug for IndexedStateDump {
     }
 }
 
-fn build_index(source: &mut dyn Read, position: &Cell<u64>) -> serde_json::Result<StateDumpIndex> {
-    let reader = PositionTrackingReader {
-        inner: BufReader::with_capacity(READ_BUFFER_BYTES, source),
-        position,
-    };
-    let mut json = serde_json::Deserializer::from_reader(reader);
-    let path = JsonKeyPath::default();
-    let index = path.track(&mut json).deserialize_map(StateDumpVisitor(position));
-    let index = index.map_err(|error| path.annotate(error))?;
-    json.end().map(|()| index)
-}
-
-fn read_record<T: DeserializeOwned>(
-    source: &mut dyn SeekableJsonSource,
-    range: &Range<u64>,
-) -> io::Result<T> {
-    let mut json = vec![0; (range.end - range.start) as usize];
-    source.seek(SeekFrom::Start(range.start))?;
-    source.read_exact(&mut json)?;
-    Ok(parse_json(str::from_utf8(&json).map_err(io::Error::other)?)?)
-}
-
-/// A reader that counts the bytes that the parser has taken.
-struct PositionTrackingReader<'a, R> {
-    inner: R,
-    position: &'a Cell<u64>,
-}
-
-impl<R: Read> Read for PositionTrackingReader<'_, R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let len = self.inner.read(buffer)?;
-        self.position.set(self.position.get() + len as u64);
-        Ok(len)
-    }
-}
-
-/// Visits the top-level JSON object of a state dump, and builds its index.
-struct StateDumpVisitor<'a>(&'a Cell<u64>);
-
-impl<'de> Visitor<'de> for StateDumpVisitor<'_> {
-    type Value = StateDumpIndex;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a saved state")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<StateDumpIndex, A::Error> {
-        let mut index = StateDumpIndex::default();
-        let mut accounts = None;
-        let mut has_allocation = false;
-        while let Some(key) = fields.next_key::<String>()? {
-            let mut records = |add_record| {
-                fields.next_value_seed(RecordArrayVisitor {
-                    index: &mut index,
-                    position: self.0,
-                    add_record,
-                })
-            };
-            match key.as_str() {
-                "blocks" => records(StateDumpIndex::add_block)?,
-                "transactions" => records(StateDumpIndex::add_outcome)?,
-                "accounts" if index.head.is_none() => {
-                    let advise =
-                        |error: A::Error| A::Error::custom(format!("{error}; {GENESIS_ADVICE}"));
-                    accounts = Some(fields.next_value().map_err(advise)?);
-                }
-                "accounts" => accounts = Some(fields.next_value()?),
-                "block" => index.head = fields.next_value()?,
-                "best_block_number" => index.best_block_number = fields.next_value()?,
-                "blockraft_fork" => index.fork = fields.next_value()?,
-                "blockraft_base_values" => index.base_values = fields.next_value()?,
-                "blockraft_loaded_blocks" => {
-                    index.has_block_changes = true;
-                    for range in fields.next_value::<Vec<SavedLoadedRange>>()? {
-                        index.loaded_blocks.insert(range.blocks);
-                        index.loaded_edits.insert(range.blocks.last, range.edits);
-                    }
-                }
-                "historical_states" => {
-                    let states: Option<Vec<IgnoredAny>> = fields.next_value()?;
-                    index.has_unloadable_history |= states.is_some_and(|states| !states.is_empty());
-                }
-                _ => {
-                    has_allocation |= key == "alloc" || key.parse::<Address>().is_ok();
-                    fields.next_value::<IgnoredAny>()?;
-                }
-            }
-        }
-
-        if accounts.is_none() && has_allocation {
-            return Err(A::Error::custom(format!(
-                "{GENESIS_ADVICE}; this is no saved state: it ends without `accounts`"
-            )));
-        }
-        index.accounts = accounts.ok_or_else(|| A::Error::missing_field("accounts"))?;
-        Ok(index)
-    }
-}
-
-type IndexStateDumpRecordFn = fn(&mut StateDumpIndex, &str, Range<u64>) -> serde_json::Result<()>;
-
-/// Visits an array of objects, or `null`, and indexes each with its byte range.
-struct RecordArrayVisitor<'a> {
-    index: &'a mut StateDumpIndex,
-    position: &'a Cell<u64>,
-    add_record: IndexStateDumpRecordFn,
-}
-
-impl<'de> DeserializeSeed<'de> for RecordArrayVisitor<'_> {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
-        deserializer.deserialize_any(self)
-    }
-}
-
-impl<'de> Visitor<'de> for RecordArrayVisitor<'_> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an array")
-    }
-
-    fn visit_unit<E>(self) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut records: A) -> Result<(), A::Error> {
-        while let Some(json) = records.next_element::<Box<RawValue>>()? {
-            // The parser does not read past the end of an object.
-            let end = self.position.get();
-            let added =
-                (self.add_record)(self.index, json.get(), end - json.get().len() as u64..end);
-            self.index.has_unloadable_history |= added.is_err();
-        }
-        Ok(())
-    }
+fn unreadable_record_error(key: &str, position: usize, error: &io::Error) -> io::Error {
+    io::Error::other(format!("`{key}[{position}]` cannot be read: {error}; {ACCOUNTS_ONLY_ADVICE}"))
 }
 
 impl StateDumpIndex {
@@ -295,6 +203,17 @@ impl StateDumpIndex {
     /// Returns the timestamp of the saved head; 0 if the dump has only accounts.
     pub(super) fn timestamp(&self) -> u64 {
         self.head.as_ref().map_or(0, |head| head.timestamp.to())
+    }
+
+    /// Returns the byte ranges of a block's transaction outcomes.
+    pub(super) fn outcomes_of(&self, number: u64) -> impl Iterator<Item = &Range<u64>> {
+        self.outcome_ranges.range((number, 0)..=(number, usize::MAX)).map(|(_, range)| range)
+    }
+
+    /// Returns whether empty blocks may replace those that cannot be loaded. That needs blocks
+    /// without receipts and states, as in the files of early versions of anvil.
+    pub(super) fn may_replace_blocks(&self) -> bool {
+        self.outcome_ranges.is_empty() && !self.has_block_changes
     }
 
     /// Returns the blocks from `first` to `last` that lacked their states in the saved chain, or
@@ -323,7 +242,11 @@ impl StateDumpIndex {
         Some(ranges)
     }
 
-    fn add_block(&mut self, json: &str, range: Range<u64>) -> serde_json::Result<()> {
+    fn add_block(
+        &mut self,
+        source: &mut dyn SeekableJsonSource,
+        range: Range<u64>,
+    ) -> io::Result<()> {
         #[derive(Deserialize)]
         struct SavedBlockSummary {
             header: SavedHeaderSummary,
@@ -339,7 +262,7 @@ impl StateDumpIndex {
             blob_gas_used: Option<U64>,
             excess_blob_gas: Option<U64>,
         }
-        let SavedBlockSummary { header, blockraft_changes } = serde_json::from_str(json)?;
+        let SavedBlockSummary { header, blockraft_changes } = read_record(source, &range)?;
         if blockraft_changes.is_some() {
             self.has_block_changes = true;
         } else if header.gas_used.is_some_and(|gas| !gas.is_zero()) {
@@ -361,7 +284,11 @@ impl StateDumpIndex {
         Ok(())
     }
 
-    fn add_outcome(&mut self, json: &str, range: Range<u64>) -> serde_json::Result<()> {
+    fn add_outcome(
+        &mut self,
+        source: &mut dyn SeekableJsonSource,
+        range: Range<u64>,
+    ) -> io::Result<()> {
         #[derive(Deserialize)]
         struct SavedOutcomeKey {
             block_number: u64,
@@ -371,7 +298,7 @@ impl StateDumpIndex {
         struct SavedTxIndex {
             transaction_index: usize,
         }
-        let SavedOutcomeKey { block_number, info } = serde_json::from_str(json)?;
+        let SavedOutcomeKey { block_number, info } = read_record(source, &range)?;
         self.outcome_ranges.insert((block_number, info.transaction_index), range);
         Ok(())
     }
@@ -387,8 +314,9 @@ mod tests {
     fn state_file_records_are_indexed_in_any_order_and_layout() {
         let header = |number| Header { number, timestamp: 7, ..Header::default() };
         let block = |number| json!({ "header": header(number), "transactions": [] });
-        let state =
-            json!({ "blocks": [block(2), 5, block(1)], "transactions": null, "accounts": {} });
+        let unknown = json!({ "hash": B256::ZERO });
+        let blocks = [block(2), unknown, block(1)];
+        let state = json!({ "blocks": blocks, "transactions": null, "accounts": {} });
         for text in [format!("{state}"), format!("{state:#}\n")] {
             let mut source = io::Cursor::new(format!("BOM{text}"));
             source.set_position(3);
@@ -398,7 +326,7 @@ mod tests {
                 (Some(7), true)
             );
             for number in [1, 2] {
-                assert_eq!(state.read_block(number).unwrap().0.header, header(number));
+                assert_eq!(state.read_block(number).unwrap().header, header(number));
             }
         }
     }
@@ -419,6 +347,23 @@ mod tests {
             let state = IndexedStateDump::read(io::Cursor::new(text)).unwrap();
             assert_eq!(state.has_lower_blob_target(new), expected, "{blob_count} blobs");
             assert!(!state.has_lower_blob_target(limits));
+        }
+    }
+
+    #[test]
+    fn unreadable_record_is_refused_if_the_state_has_receipts() {
+        let unknown = json!({ "hash": B256::ZERO });
+        let info = json!({ "transaction_index": 0 });
+        let outcome = json!({ "block_number": 1, "block_hash": B256::ZERO, "info": info });
+        for (blocks, transactions, path) in [
+            (json!([unknown]), json!([outcome]), "`blocks[0]`"),
+            (json!([]), json!([outcome, unknown]), "`transactions[1]`"),
+            (json!([{}]), json!([]), "`blocks[0]`"),
+        ] {
+            let state = json!({ "blocks": blocks, "transactions": transactions, "accounts": {} });
+            let error = IndexedStateDump::read_stream(state.to_string().as_bytes()).unwrap_err();
+            assert!(error.to_string().contains(path), "{error}");
+            assert!(error.to_string().contains(ACCOUNTS_ONLY_ADVICE), "{error}");
         }
     }
 

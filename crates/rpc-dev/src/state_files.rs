@@ -1,11 +1,13 @@
 //! Saving and loading for the program's own state files, which have no limit of size or time.
 
 use super::{
-    saved_block_loader::StateLoadOrigin,
+    preserved_records::PreservedRecords,
+    saved_block_loader::{StateLoadOrigin, StateLoadReport},
     state_dump,
     state_dump_index::IndexedStateDump,
-    state_load::{self, StateLoadReport},
+    state_load,
 };
+use blockraft_primitives::ClusterGenesis;
 use blockraft_rpc::extension::RpcApi;
 use futures::future::BoxFuture;
 use std::{
@@ -34,9 +36,21 @@ impl StateDumpHandle {
     }
 
     /// Writes the chain's state as JSON in anvil's format, one block at a time. Fails if blocks are
-    /// unwound meanwhile. Blocking.
-    pub fn save(&self, out: &mut dyn Write) -> io::Result<()> {
-        state_dump::write_state_json(&self.0, out)
+    /// unwound meanwhile. `genesis` is the one that the node has started with, and has its
+    /// accounts. Blocking.
+    pub fn save(
+        &self,
+        genesis: &ClusterGenesis,
+        preserved: &mut PreservedRecords,
+        out: &mut dyn Write,
+    ) -> io::Result<()> {
+        state_dump::write_state_json(&self.0, Some(genesis), preserved, out)
+    }
+
+    /// Copies the records that [`Self::save`] must repeat from a state that was just loaded.
+    /// Blocking.
+    pub fn preserve_records(&self, report: StateLoadReport) -> io::Result<PreservedRecords> {
+        PreservedRecords::copy_from(&self.0, report.state)
     }
 
     /// Loads a state dump into the chain.

@@ -4,15 +4,16 @@
 use super::{
     account_batches::accounts_fit_one_batch,
     chain_commands::with_interval_mining_paused,
-    load_pause::LoadPause,
-    saved_block_loader::{SavedBlockLoader, StateLoadOrigin},
+    load_pause::{LoadPause, PauseProgress},
+    saved_block_loader::{SavedBlockLoader, StateLoadOrigin, StateLoadReport},
     state_dump_format::SavedForkOrigin,
     state_dump_index::IndexedStateDump,
 };
 use alloy_primitives::Bytes;
 use blockraft_api::DevConsoleLineKind;
 use blockraft_primitives::{
-    ClusterVersion, DecompressingReader, limits::DEVELOPMENT_STATE_DUMP_BYTES_MAX,
+    ClusterVersion, DecompressingReader,
+    limits::{DEVELOPMENT_STATE_DUMP_BYTES_MAX, DEVELOPMENT_STATE_WINDOW_BYTES_MAX},
 };
 use blockraft_rpc::extension::{DeferredParams, RpcApi, RpcError, RpcResult};
 use std::{
@@ -27,22 +28,14 @@ use tokio::time::{Instant, sleep};
 const CLUSTER_VERSION_TIMEOUT: Duration = Duration::from_secs(12);
 const CLUSTER_VERSION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The result of loading a saved state. All of its accounts were loaded.
-#[derive(Debug)]
-pub struct StateLoadReport {
-    /// Whether the chain now has all of the saved history.
-    pub is_complete: bool,
-    /// Messages for the user about the history that was lost.
-    pub warnings: Vec<String>,
-}
-
 /// Serves `anvil_loadState`.
 pub(super) async fn load_state(
     api: Arc<RpcApi>,
     params: DeferredParams<(Bytes,)>,
 ) -> RpcResult<bool> {
     let state = api.workers.run_read(move || index_state_dump(params.parse()?.0)).await?;
-    for warning in apply_saved_state(&api, state, StateLoadOrigin::Request).await?.warnings {
+    let report = apply_saved_state(&api, state, StateLoadOrigin::Request).await?;
+    if let Some(warning) = report.warning() {
         tracing::warn!("{warning}");
         if let Some(devnet) = &api.dev_chain.warning_sender {
             // If the queue is full, only the log has the warning.
@@ -53,24 +46,25 @@ pub(super) async fn load_state(
 }
 
 /// Indexes a state dump, which may be compressed with gzip or zstd.
-fn index_state_dump(mut dump: Bytes) -> RpcResult<IndexedStateDump> {
+fn index_state_dump(dump: Bytes) -> RpcResult<IndexedStateDump> {
     let invalid = |error| RpcError::invalid_argument(0, error);
-    let content = DecompressingReader::new(Cursor::new(dump.clone())).map_err(invalid)?;
-    if content.is_compressed() {
-        let mut json = Vec::new();
-        let mut limited = content.take(DEVELOPMENT_STATE_DUMP_BYTES_MAX + 1);
-        if limited.read_to_end(&mut json).map_err(invalid)? as u64
-            > DEVELOPMENT_STATE_DUMP_BYTES_MAX
-        {
-            let text = format!(
-                "the state dump exceeds the limit of {DEVELOPMENT_STATE_DUMP_BYTES_MAX} bytes: use \
-                 `blockraft anvil --load-state FILE`, which has no limit"
-            );
-            return Err(RpcError::invalid_argument(0, text));
-        }
-        dump = json.into();
+    let input = Cursor::new(dump.clone());
+    let content = DecompressingReader::with_window(input, DEVELOPMENT_STATE_WINDOW_BYTES_MAX)
+        .map_err(invalid)?;
+    if !content.is_compressed() {
+        return IndexedStateDump::read(Cursor::new(dump)).map_err(invalid);
     }
-    IndexedStateDump::read(Cursor::new(dump)).map_err(invalid)
+
+    let mut json = content.take(DEVELOPMENT_STATE_DUMP_BYTES_MAX + 1);
+    let state = IndexedStateDump::read_stream(&mut json);
+    if json.limit() == 0 {
+        let text = format!(
+            "the state dump exceeds the limit of {DEVELOPMENT_STATE_DUMP_BYTES_MAX} bytes: use \
+             `blockraft anvil --load-state FILE`, which has no limit"
+        );
+        return Err(RpcError::invalid_argument(0, text));
+    }
+    state.map_err(invalid)
 }
 
 /// Loads a state dump into the chain.
@@ -106,19 +100,23 @@ pub(super) async fn apply_saved_state(
         wait_for_loaded_block_support(api).await?;
     }
     let is_version_8 = api.store.settings().cluster_version() >= ClusterVersion::V8;
+    let progress = PauseProgress::new();
     let load = |lease| {
-        Box::pin(SavedBlockLoader::new(api.clone(), state, origin, is_version_8, lease).run())
+        let progress = progress.clone();
+        let loader =
+            SavedBlockLoader::new(api.clone(), state, origin, is_version_8, lease, progress);
+        Box::pin(loader.run())
     };
-    let loaded = if needs_pause && is_version_8 {
-        let pause = LoadPause::begin(api).await?;
-        let result = load(pause.lease()).await;
-        pause.end(result).await?
+    if needs_pause && is_version_8 {
+        let mut pause = LoadPause::begin(api, &progress).await?;
+        let work = load(pause.lease());
+        let result = pause.run(work).await;
+        pause.end(result).await
     } else if needs_pause && has_head {
-        with_interval_mining_paused(api, load(None)).await?
+        with_interval_mining_paused(api, load(None)).await
     } else {
-        load(None).await?
-    };
-    Ok(StateLoadReport { is_complete: loaded.is_complete(), warnings: loaded.warnings })
+        load(None).await
+    }
 }
 
 /// Waits until the cluster can record loaded blocks. Without that record, a rollback to one of them

@@ -8,7 +8,7 @@ use super::{
         with_interval_mining_paused,
     },
     contract_names, erc20_tokens, faucet, fork_reset,
-    load_pause::with_instant_blocks_paused,
+    load_pause::{PauseProgress, with_instant_blocks_paused},
     node_metadata, state_dump, state_load, tenderly,
 };
 use crate::chain_commands::OneOrMoreAddresses;
@@ -500,11 +500,13 @@ async fn reorg(
     let head = api.store.head().hash();
     execute_dev_command(&api, Command::Rollback { depth }).await?;
 
+    let progress = PauseProgress::new();
     let mine_replacements = async {
         // Ensure that the new blocks differ from the old ones, even with identical transactions.
         set_dev_control(&api, DevelopmentControlChange::NextPrevRandao(head)).await?;
         for block in 0..depth {
             for (transaction, _) in pairs.iter().filter(|(_, block_index)| *block_index == block) {
+                progress.begin_step("submitting a transaction of the reorg");
                 match transaction.clone() {
                     ReorgTransaction::Raw(raw) => api.submit_transaction(raw).await?,
                     ReorgTransaction::Request(request) => {
@@ -517,6 +519,7 @@ async fn reorg(
                 };
             }
             if !pairs.is_empty() {
+                progress.begin_step("mining a block of the reorg");
                 mine_blocks(&api, 1, None).await?;
             }
         }
@@ -530,7 +533,7 @@ async fn reorg(
         return mine_replacements.await;
     }
     // Otherwise each transaction would get a block of its own.
-    with_instant_blocks_paused(&api, mine_replacements).await
+    with_instant_blocks_paused(&api, &progress, mine_replacements).await
 }
 
 /// The time between blocks in milliseconds, decoded from anvil's seconds. A range can only be

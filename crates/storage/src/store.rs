@@ -522,16 +522,16 @@ impl Store {
         self.database().reverse_diff(number)
     }
 
-    /// Returns the head's whole state, including the edits that clients made. It is loaded into
-    /// memory, so this is only for development chains.
-    pub fn dump_state(&self) -> Result<MemoryState, StorageError> {
+    /// Returns the head and its whole state, including the edits that clients made. The state is
+    /// loaded into memory, so this is only for development chains.
+    pub fn dump_state(&self) -> Result<(Arc<Sealed<Header>>, MemoryState), StorageError> {
         let database = self.database();
         let mut state = MemoryState::default();
         let _writer = database.write_lock.lock();
         let head = loop {
             let (head, is_persisted) = {
                 let live = database.live_state.read();
-                (live.head.number, live.unpersisted_steps.is_empty())
+                (live.head.clone(), live.unpersisted_steps.is_empty())
             };
             if is_persisted {
                 break head;
@@ -539,10 +539,10 @@ impl Store {
             database.persist_locked()?;
         };
         database.shards.iter().try_for_each(|shard| shard.dump_state(&mut state))?;
-        if let Some(edits) = self.development_state().account_edits_at_block(head) {
+        if let Some(edits) = self.development_state().account_edits_at_block(head.number) {
             state.apply(&edits.merged_diff());
         }
-        Ok(state)
+        Ok((head, state))
     }
 
     /// Returns up to `count_max` slots of an account after a persisted block, in hash order

@@ -3,6 +3,7 @@
 mod extra_rpc_listeners;
 mod fork_reset;
 mod genesis;
+mod saved_genesis;
 
 use crate::{
     accounts::{self, DevAccount},
@@ -14,7 +15,7 @@ use crate::{
         fork::{self, ForkedChain},
         standalone_node::StandaloneNode,
         startup_banner,
-        state_file::{self, AnvilStateFile},
+        state_file::{self, AnvilStateFile, StateOutput},
         tx_block_printer,
     },
     system::{
@@ -32,7 +33,9 @@ use crate::{
 use alloy_signer_local::coins_bip39::{English, Mnemonic};
 use anyhow::Context;
 use blockraft_launch::LaunchedNode;
-use blockraft_primitives::{DevelopmentCommand, DevelopmentControlChange};
+use blockraft_primitives::{
+    AccountEdit, ClusterGenesis, DevelopmentCommand, DevelopmentControlChange,
+};
 use blockraft_rpc::DevChainRpcOptions;
 use blockraft_storage::UnflushedDirectory;
 use extra_rpc_listeners::ExtraRpcListenerFuture;
@@ -66,8 +69,8 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     );
     ports::check_port_is_free(local_addr, "--port")?;
     args.mnemonic = resolve_mnemonic(&args)?;
-    let mut dump_path = state_file::writable_dump_path(&args)?;
-    let state = AnvilStateFile::read(&args)?;
+    let mut output = state_file::writable_output(&args)?;
+    let mut state = AnvilStateFile::read(&args)?;
     if let Some(number) = state.as_ref().and_then(AnvilStateFile::forked_block_number) {
         args.fork.default_to_saved_block(number)?;
     }
@@ -78,7 +81,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     let rpc_runtime = create_runtime()?;
     let runtime = create_standalone_runtime()?;
     let fork = runtime.block_on(ForkedChain::from_flags(&args.fork, local_addr))?;
-    let genesis =
+    let mut genesis =
         runtime.block_on(genesis::build_anvil_genesis(&args, &accounts, saved, fork.as_ref()))?;
     let (backend, prefix) = fork.map(|fork| (fork.backend, fork.partial_block)).unzip();
     let prefix = prefix
@@ -91,6 +94,10 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         fork_reset::AnvilForkOpener { args: args.clone(), accounts: accounts.clone(), local_addr };
     accounts.extend(genesis::read_init_file_signers(&args, &accounts)?);
     GenesisBalances::default().fill_in(&genesis, &mut accounts);
+    let new_accounts = match state.as_mut().filter(|file| file.is_replaced_by(output.as_ref())) {
+        Some(file) => saved_genesis::adopt_saved_genesis(&mut genesis, file)?,
+        None => Vec::new(),
+    };
     let activity_lines = if args.silent || format == OutputFormat::Json {
         None
     } else {
@@ -122,7 +129,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     let result = runtime.block_on(async {
         let (mut running, _) = node.start().await?;
         let services = running.services();
-        for command in initial_commands(&args, &node) {
+        for command in initial_commands(&args, &node, state.is_some()) {
             services.execute_development_command(command).await?;
         }
         if let Some(block) = prefix {
@@ -132,7 +139,10 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
             services.execute_development_command(set_time).await?;
         }
         if let Some(state) = state {
-            state.load(&running.state_dump_handle(), &mut dump_path).await?;
+            state.load(&running.state_dump_handle(), &mut output).await?;
+            for command in commands_after_load(&node.genesis, new_accounts) {
+                services.execute_development_command(command).await?;
+            }
         }
         let relays =
             start_extra_listeners(&args, locally_reachable_address(running.rpc_addr())).await?;
@@ -152,7 +162,8 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
             OutputFormat::Json => terminal_output::print_json_banner(&config_json(&args, &node)),
         }
         drop(note_labels);
-        let result = serve_until_stopped(&mut running, relays, stop, &args, dump_path).await;
+        let result =
+            serve_until_stopped(&mut running, relays, stop, &args, &node.genesis, output).await;
         if let Some(socket) = &args.ipc {
             // Another process may have removed it.
             let _ = fs::remove_file(socket);
@@ -197,23 +208,50 @@ fn resolve_mnemonic(args: &AnvilArgs) -> anyhow::Result<String> {
 }
 
 /// Returns the development commands that apply anvil's flags at startup, and mark the resulting
-/// state as the one that a chain reset restores.
-fn initial_commands(args: &AnvilArgs, node: &StandaloneNode) -> Vec<DevelopmentCommand> {
+/// state as the one that a chain reset restores. If a state will be loaded, timed blocks stay off
+/// until [`commands_after_load`].
+fn initial_commands(
+    args: &AnvilArgs,
+    node: &StandaloneNode,
+    loads_state: bool,
+) -> Vec<DevelopmentCommand> {
     let has_custom_time =
         args.timestamp.is_some() || args.init.is_some() || node.fork_backend.is_some();
+    let start_time = args.timestamp.unwrap_or(node.genesis.header.timestamp);
     let controls = [
         args.no_mining.then_some(DevelopmentControlChange::Automine(false)),
         args.auto_impersonate.then_some(DevelopmentControlChange::ImpersonateAll(true)),
         Some(DevelopmentControlChange::OrderByTip(args.order == TransactionOrder::Fees)),
-        has_custom_time.then(|| DevelopmentControlChange::Time(node.genesis.header.timestamp)),
+        has_custom_time.then_some(DevelopmentControlChange::Time(start_time)),
     ];
     let mut commands: Vec<_> =
         controls.into_iter().flatten().map(DevelopmentCommand::Set).collect();
     commands.push(DevelopmentCommand::MarkStart);
+    if loads_state && node.genesis.options.block_time_ms > 0 {
+        commands.push(DevelopmentCommand::Set(DevelopmentControlChange::BlockTimeMs(0)));
+    }
     if args.block_time.is_some() {
         // Discard blocks that the timer may have produced already. They would have the system time,
         // or take the place of saved blocks.
         commands.push(DevelopmentCommand::ResetChain);
+    }
+    commands
+}
+
+/// Returns the commands that create the accounts which the flags add to a loaded chain, and resume
+/// timed blocks.
+fn commands_after_load(
+    genesis: &ClusterGenesis,
+    new_accounts: Vec<AccountEdit>,
+) -> Vec<DevelopmentCommand> {
+    let mut commands = Vec::new();
+    if !new_accounts.is_empty() {
+        commands.push(DevelopmentCommand::Edit(new_accounts));
+    }
+    let block_time_ms = genesis.options.block_time_ms;
+    if block_time_ms > 0 {
+        commands
+            .push(DevelopmentCommand::Set(DevelopmentControlChange::BlockTimeMs(block_time_ms)));
     }
     commands
 }
@@ -235,22 +273,24 @@ async fn start_extra_listeners(
     Ok(started)
 }
 
-/// Runs until the node receives a stop signal or fails. Saves its state to `dump_path` periodically
+/// Runs until the node receives a stop signal or fails. Saves its state to `output` periodically
 /// and at shutdown.
 async fn serve_until_stopped(
     node: &mut LaunchedNode,
     relays: Vec<ExtraRpcListenerFuture>,
     stop: impl Future<Output = std::io::Result<()>>,
     args: &AnvilArgs,
-    dump_path: Option<PathBuf>,
+    genesis: &ClusterGenesis,
+    output: Option<StateOutput>,
 ) -> anyhow::Result<()> {
     let mut relays: FuturesUnordered<ExtraRpcListenerFuture> = relays.into_iter().collect();
     let (stop_sender, stop_receiver) = std::sync::mpsc::channel();
     let states = node.state_dump_handle();
     let interval = Duration::from_secs(args.state_interval);
-    let saver = dump_path.map(|file| {
+    let saver = output.map(|output| {
+        let genesis = genesis.clone();
         tokio::task::spawn_blocking(move || {
-            state_file::save_state_periodically(&states, &file, interval, &stop_receiver)
+            state_file::save_state_periodically(&states, &genesis, output, interval, &stop_receiver)
         })
     });
     tokio::select! {

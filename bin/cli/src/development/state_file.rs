@@ -6,11 +6,11 @@ use crate::{
     system::{output_file, terminal_output},
 };
 use anyhow::Context;
-use blockraft_primitives::{DecompressingReader, decoding_text_reader};
-use blockraft_rpc_dev::{IndexedStateDump, StateDumpHandle, StateLoadReport};
+use blockraft_primitives::{ClusterGenesis, DecompressingReader, decoding_text_reader};
+use blockraft_rpc_dev::{IndexedStateDump, PreservedRecords, StateDumpHandle};
 use std::{
     fs::{self, File, OpenOptions},
-    io::{self, Cursor, Read, Seek, SeekFrom},
+    io::{self, Read, Seek, SeekFrom},
     path::{Path, PathBuf},
     sync::mpsc::{Receiver, RecvTimeoutError},
     time::Duration,
@@ -21,8 +21,15 @@ const STATE_FILE_NAME: &str = "state.json";
 /// The number of attempts to save the state at shutdown. An attempt fails if a client unwinds
 /// blocks meanwhile.
 const FINAL_SAVE_ATTEMPT_COUNT: usize = 3;
-/// The size above which a state that must be unpacked or converted goes to a temporary file.
-const IN_MEMORY_STATE_BYTES_MAX: u64 = 16 << 20;
+/// The end of an error about a file that the node cannot continue.
+pub(super) const SEPARATE_FILES_ADVICE: &str =
+    "give the file to --load-state, and another one to --dump-state";
+
+/// The file that the state is saved to.
+pub(super) struct StateOutput {
+    path: PathBuf,
+    preserved: PreservedRecords,
+}
 
 /// An anvil state dump file, indexed so that it can be loaded into the chain.
 pub(super) struct AnvilStateFile {
@@ -56,32 +63,47 @@ impl AnvilStateFile {
         &self.state
     }
 
-    /// Loads the state into the chain. If the chain cannot hold all of it, `dump_path` is changed
-    /// so that this file is not overwritten.
+    /// Returns whether `output` replaces this file, so that the node continues the file's chain.
+    pub(super) fn is_replaced_by(&self, output: Option<&StateOutput>) -> bool {
+        let Some(output) = output else { return false };
+        let path = self.path.canonicalize();
+        path.is_ok_and(|path| output.path.canonicalize().is_ok_and(|output| output == path))
+    }
+
+    /// Reads the genesis of the saved chain, if the file has it.
+    pub(super) fn read_genesis(&mut self) -> anyhow::Result<Option<ClusterGenesis>> {
+        self.state.read_genesis().with_context(|| format!("cannot load {}", self.path.display()))
+    }
+
+    /// Loads the state into the chain, and gives `output` the records that it must preserve. Fails
+    /// if saving to `output` would erase history from this file.
     pub(super) async fn load(
         self,
         states: &StateDumpHandle,
-        dump_path: &mut Option<PathBuf>,
+        output: &mut Option<StateOutput>,
     ) -> anyhow::Result<()> {
+        let is_replaced = self.is_replaced_by(output.as_ref());
         let Self { path, state } = self;
-        let StateLoadReport { is_complete, warnings } =
-            states.load(state).await.with_context(|| format!("cannot load {}", path.display()))?;
-        for warning in warnings {
+        let name = path.display();
+        let report = states.load(state).await.with_context(|| format!("cannot load {name}"))?;
+        if let Some(reason) = report.dropped_history.as_ref().filter(|_| is_replaced) {
+            anyhow::bail!(
+                "cannot continue {name}, because saving would erase history from it: {reason}. To \
+                 go on without that history, {SEPARATE_FILES_ADVICE}"
+            );
+        }
+        if let Some(warning) = report.warning() {
             // Test runners give up at output on standard error that lacks this word.
             let warning = terminal_output::escape_for_terminal(&warning);
             terminal_output::print_progress(&format!("Warning: {warning}"));
         }
-        let is_same =
-            |dump_path: &&mut PathBuf| dump_path.canonicalize().ok() == path.canonicalize().ok();
-        if let Some(dump_path) = dump_path.as_mut().filter(is_same).filter(|_| !is_complete) {
-            dump_path.set_extension("blockraft.json");
-            terminal_output::print_progress(&format!(
-                "{} contains history that this node cannot preserve, so it will not be overwritten: the state is saved to {}",
-                path.display(),
-                dump_path.display()
-            ));
-            check_writable(dump_path)?;
-        }
+
+        let Some(output) = output else { return Ok(()) };
+        let states = states.clone();
+        let copied = tokio::task::spawn_blocking(move || states.preserve_records(report)).await?;
+        output.preserved = copied.with_context(|| {
+            format!("cannot copy the history of {name} into {}", std::env::temp_dir().display())
+        })?;
         Ok(())
     }
 }
@@ -91,14 +113,18 @@ fn index_state_file(mut file: File) -> anyhow::Result<IndexedStateDump> {
     let mut content = DecompressingReader::new(file.try_clone()?)?;
     // The index needs to seek in UTF-8, which a pipe or a compressed file does not allow.
     if content.is_compressed() || !file.metadata()?.is_file() {
-        let state = index_state_stream(&mut content, IN_MEMORY_STATE_BYTES_MAX);
-        return state.map_err(|error| content.find_damage().map_or(error, anyhow::Error::from));
+        return match index_state_stream(&mut content) {
+            Ok(state) => Ok(state),
+            // Reading on would take the memory that the refusal has saved.
+            Err(error) if error.kind() == io::ErrorKind::FileTooLarge => Err(error.into()),
+            Err(error) => Err(content.find_damage().map_or(error, io::Error::from).into()),
+        };
     }
 
     file.rewind()?;
     let start = peek_magic_bytes(&mut file)?;
     if start.iter().any(|byte| matches!(byte, 0 | 0xfe | 0xff)) {
-        return index_state_stream(file, IN_MEMORY_STATE_BYTES_MAX);
+        return Ok(index_state_stream(file)?);
     }
     if start == "\u{feff}".as_bytes() {
         file.seek(SeekFrom::Start(start.len() as u64))?;
@@ -106,26 +132,8 @@ fn index_state_file(mut file: File) -> anyhow::Result<IndexedStateDump> {
     Ok(IndexedStateDump::read(file)?)
 }
 
-/// Indexes a copy of a stream's text: in memory up to `memory_bytes_max`, and in a temporary file
-/// beyond that.
-fn index_state_stream(bytes: impl Read, memory_bytes_max: u64) -> anyhow::Result<IndexedStateDump> {
-    let mut text = decoding_text_reader(bytes)?;
-    let mut start = Vec::new();
-    text.by_ref().take(memory_bytes_max + 1).read_to_end(&mut start)?;
-    if memory_bytes_max >= start.len() as u64 {
-        return Ok(IndexedStateDump::read(Cursor::new(start))?);
-    }
-
-    let file = match spool_to_temp_file(Cursor::new(start).chain(text)) {
-        Err(error) if error.raw_os_error().is_some() => {
-            return Err(anyhow::Error::from(error).context(format!(
-                "cannot unpack it into {}; set TMPDIR to a writable directory with enough space",
-                std::env::temp_dir().display()
-            )));
-        }
-        file => file?,
-    };
-    Ok(IndexedStateDump::read(file)?)
+fn index_state_stream(bytes: impl Read) -> io::Result<IndexedStateDump> {
+    IndexedStateDump::read_stream(decoding_text_reader(bytes)?)
 }
 
 /// Returns the first three bytes of a file, which identify its encoding, and rewinds the file.
@@ -135,18 +143,13 @@ fn peek_magic_bytes(file: &mut File) -> io::Result<Vec<u8>> {
     file.rewind().map(|()| start)
 }
 
-/// Copies a stream into an unnamed temporary file.
-fn spool_to_temp_file(mut stream: impl Read) -> io::Result<File> {
-    let mut file = tempfile::tempfile()?;
-    io::copy(&mut stream, &mut file)?;
-    file.rewind().map(|()| file)
-}
-
 /// Returns the file that the state is saved to, if any. Fails if it cannot be written, before the
 /// node accepts work.
-pub(super) fn writable_dump_path(args: &AnvilArgs) -> anyhow::Result<Option<PathBuf>> {
-    let dump_path = args.dump_state.as_deref().or(args.state.as_deref()).map(state_file_path);
-    dump_path.as_deref().map_or(Ok(()), check_writable).map(|()| dump_path)
+pub(super) fn writable_output(args: &AnvilArgs) -> anyhow::Result<Option<StateOutput>> {
+    let Some(path) = args.dump_state.as_deref().or(args.state.as_deref()) else { return Ok(None) };
+    let path = state_file_path(path);
+    check_writable(&path)?;
+    Ok(Some(StateOutput { path, preserved: PreservedRecords::default() }))
 }
 
 #[expect(clippy::disallowed_methods, reason = "the check writes no content")]
@@ -166,13 +169,17 @@ fn check_writable(file: &Path) -> anyhow::Result<()> {
 /// Blocking.
 pub(super) fn save_state_periodically(
     states: &StateDumpHandle,
-    file: &Path,
+    genesis: &ClusterGenesis,
+    output: StateOutput,
     interval: Duration,
     stop: &Receiver<()>,
 ) -> anyhow::Result<()> {
-    let save = || {
-        let saved = output_file::write_output_file_with(file, |out| Ok(states.save(out)?));
-        saved.with_context(|| format!("cannot save the state to {}", file.display()))
+    let StateOutput { path, mut preserved } = output;
+    let mut save = || {
+        let saved = output_file::write_output_file_with(&path, |out| {
+            Ok(states.save(genesis, &mut preserved, out)?)
+        });
+        saved.with_context(|| format!("cannot save the state to {}", path.display()))
     };
     let mut saved_version = None;
     loop {
@@ -221,14 +228,11 @@ mod tests {
         let marked = format!("\u{feff}{json}");
         let utf16 = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [json.into_bytes(), marked.into_bytes(), utf16] {
-            for memory_bytes_max in [8, IN_MEMORY_STATE_BYTES_MAX] {
-                let state = index_state_stream(&bytes[..], memory_bytes_max).unwrap();
-                assert_eq!(state.forked_block(), Some(9));
-            }
-            assert_eq!(
-                index_state_file(spool_to_temp_file(&bytes[..]).unwrap()).unwrap().forked_block(),
-                Some(9)
-            );
+            assert_eq!(index_state_stream(&bytes[..]).unwrap().forked_block(), Some(9));
+            let mut file = tempfile::tempfile().unwrap();
+            io::copy(&mut &bytes[..], &mut file).unwrap();
+            file.rewind().unwrap();
+            assert_eq!(index_state_file(file).unwrap().forked_block(), Some(9));
         }
     }
 }

@@ -155,6 +155,7 @@ impl NodeTaskHandles {
             clock: fitness.block_clock(),
             cluster: cluster.clone(),
             faucet_limit: Arc::default(),
+            edit_limit: Arc::default(),
             loads: Arc::new(LocalLoadActivity::random()),
         };
         spawner.spawn_critical("load watchdog", development.clone().end_abandoned_loads());

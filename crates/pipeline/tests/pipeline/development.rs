@@ -102,7 +102,7 @@ impl TwoMemberTestCluster {
         let head = self.world.chain.store.head();
         assert_eq!(self.follower.store.head(), head);
         for chain in [&self.world.chain, &self.follower] {
-            let state = chain.store.dump_state().unwrap();
+            let (_, state) = chain.store.dump_state().unwrap();
             assert_eq!(root_from_scratch(&state), head.state_root, "block {}", head.number);
         }
     }

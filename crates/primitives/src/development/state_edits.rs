@@ -7,6 +7,7 @@ use crate::{
 use alloy_primitives::{B256, keccak256};
 use std::{
     collections::BTreeMap,
+    iter::successors,
     sync::{Arc, OnceLock},
 };
 
@@ -30,6 +31,8 @@ pub struct DevChainStateEdits {
     top_layer: Arc<StateDiff>,
     /// The hash of the top layer's encoding, once it has been stored as a part.
     top_layer_hash: Arc<OnceLock<B256>>,
+    /// The length of the top layer's encoding, once it has been measured.
+    top_layer_bytes: Arc<OnceLock<usize>>,
     /// The estimated cost of merging the newest layer of edits into another, in accounts and slots.
     merge_cost: usize,
     below: Option<Arc<Self>>,
@@ -45,6 +48,17 @@ impl DevChainStateEdits {
             layer = below;
         }
         merged
+    }
+
+    /// Returns whether the encoding of all edits has at most `bytes_max` bytes. The layers are
+    /// merged only if the sum of their sizes is larger.
+    pub fn fit_within(&self, bytes_max: usize) -> bool {
+        let layers = successors(Some(self), |layer| layer.below.as_deref());
+        let sizes = layers.map(|layer| {
+            *layer.top_layer_bytes.get_or_init(|| encode_state_diff(&layer.top_layer).len())
+        });
+        sizes.sum::<usize>() <= bytes_max
+            || encode_state_diff(&self.merged_diff()).len() <= bytes_max
     }
 
     /// Returns the large layers with their hashes, lowest first, and the merged layers above them.
@@ -77,6 +91,7 @@ impl DevChainStateEdits {
             has_loaded_accounts,
             top_layer: Arc::new(diff),
             top_layer_hash: Arc::default(),
+            top_layer_bytes: Arc::default(),
             merge_cost,
             below,
         }

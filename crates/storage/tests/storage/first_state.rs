@@ -141,7 +141,7 @@ fn every_format_encoding_and_buffer_size_gives_the_same_state() {
                     read_stored_genesis(dir.path()).unwrap().unwrap().hash(),
                     expected.hash()
                 );
-                assert_eq!(Store::open(dir.path()).unwrap().dump_state().unwrap(), state);
+                assert_eq!(Store::open(dir.path()).unwrap().dump_state().unwrap().1, state);
             }
         }
     }

@@ -142,10 +142,8 @@ async fn anvil_resumes_from_a_saved_state() {
     assert_eq!(node.request("anvil_getIntervalMining", json!([])).await, 3600);
     // The files of older releases of anvil have hexadecimal heights, or no block.
     let block = json!({ "number": "0x2b", "timestamp": FUTURE_TIMESTAMP + TIME_MARGIN_SECS });
-    let fork = json!({ "number": 20_000_000, "timestamp": "0x1" });
     for state in [
         json!({ "accounts": {}, "block": block, "best_block_number": "0x2b" }),
-        json!({ "accounts": {}, "block": fork }),
         json!({ "accounts": {} }),
     ] {
         node.request("anvil_loadState", json!([hex::encode_prefixed(state.to_string())])).await;

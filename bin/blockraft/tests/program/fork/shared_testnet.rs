@@ -256,3 +256,34 @@ fn loading_anvil_state_into_a_persistent_fork_imports_its_receipts() {
         (3, 7, 8)
     );
 }
+
+#[test]
+fn emptied_account_keeps_its_upstream_storage_through_edits_and_loads() {
+    let upstream = ProxiedUpstream::start("anvil");
+    let store = upstream.node.deploy(STORE_CODE);
+    upstream.node.write_slot(&store, 1, 7);
+    let start =
+        |command: &str| start_node(&upstream.folder, &format!("{command} -f {}", upstream.url));
+
+    let mut dumps = Vec::new();
+    for command in ["anvil", "dev --datadir edited"] {
+        let fork = start(command);
+        fork.call("anvil_setNonce", json!([store, 0]));
+        fork.call("anvil_setCode", json!([store, "0x"]));
+        for _ in 0..2 {
+            assert_eq!(fork.read_slot(&store, 1), 7, "{command}");
+            dumps.push(fork.call("anvil_dumpState", json!([])));
+            fork.call("evm_mine", json!([]));
+        }
+    }
+    for command in ["anvil", "dev --datadir loaded"] {
+        let fork = start(command);
+        for (index, dump) in dumps.iter().enumerate() {
+            let snapshot = fork.call("evm_snapshot", json!([]));
+            fork.call("anvil_loadState", json!([dump]));
+            assert_eq!(fork.call("eth_getCode", json!([store, "latest"])), "0x");
+            assert_eq!(fork.read_slot(&store, 1), 7, "{command}: dump {index}");
+            fork.call("evm_revert", json!([snapshot]));
+        }
+    }
+}

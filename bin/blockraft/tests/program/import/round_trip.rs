@@ -180,7 +180,7 @@ fn chain_initialised_from_a_state_dump_imports_later_blocks() {
         chain.import(&file("early.rlp", &blocks[..FIRST].concat()), &early, &[]).status.success()
     );
     let early = blockraft_storage::Store::open(&early).unwrap();
-    let state = early.dump_state().unwrap();
+    let (_, state) = early.dump_state().unwrap();
     let line = |(address, account): (_, &blockraft_primitives::Account)| {
         let code = state.codes.get(&account.code_hash);
         let storage = state.storage.get(address);

@@ -12,8 +12,8 @@ use alloy_primitives::{Address, B256, U64, U256, address};
 use alloy_signer_local::PrivateKeySigner;
 use anyhow::Context;
 use blockraft_primitives::{
-    AnvilOptions, ClusterGenesis, ClusterOptions, Hardfork, RpcDialect, parse_json,
-    schedulable_hardfork_keys,
+    AnvilOptions, ClusterGenesis, ClusterOptions, Hardfork, RpcDialect,
+    limits::DEVELOPMENT_MINED_BLOCK_COUNT_MAX, parse_json, schedulable_hardfork_keys,
 };
 use blockraft_rpc_dev::IndexedStateDump;
 use serde::Deserialize;
@@ -61,7 +61,11 @@ pub(super) async fn build_anvil_genesis(
     }
     genesis.timestamp =
         saved.and_then(IndexedStateDump::genesis_timestamp).unwrap_or(genesis.timestamp);
-    genesis.number = args.number.or(genesis.number);
+    // The state of a fork may begin higher than a load can mine.
+    let saved_base = saved
+        .map(IndexedStateDump::base_block)
+        .filter(|base| *base > DEVELOPMENT_MINED_BLOCK_COUNT_MAX);
+    genesis.number = args.number.or(saved_base).or(genesis.number);
     if let Some(newest) = args.hardfork.0
         && args.init.is_none()
     {

@@ -112,7 +112,7 @@ async fn eth_simulate_allows_as_much_gas_as_eth_estimate_gas() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn state_load_restores_accounts_even_if_its_blocks_are_unusable() {
+async fn state_load_replaces_an_unusable_block_only_if_no_receipt_is_lost() {
     let source = start_anvil(&[]);
     source
         .request("eth_sendTransactionSync", json!([{ "to": KEYLESS_ACCOUNT, "value": "0x5" }]))
@@ -121,17 +121,38 @@ async fn state_load_restores_accounts_even_if_its_blocks_are_unusable() {
     let dump =
         hex::decode(source.request("anvil_dumpState", json!([])).await.as_str().unwrap()).unwrap();
     let saved: Value = serde_json::from_reader(flate2::read::GzDecoder::new(&dump[..])).unwrap();
-    for (pointer, value, transaction_count) in [
-        ("/blocks/1/header/withdrawalsRoot", Value::Null, "0x1"),
-        ("/blocks/1/transactions/0", json!("of another version"), "0x0"),
-        ("/blocks/2/header", Value::Null, "0x1"),
-        ("/transactions/0/receipt", Value::Null, "0x0"),
-        ("/transactions", Value::Null, "0x0"),
-    ] {
-        let node = start_anvil(&[]);
+    let dump_with = |saved: &Value, pointer: &str, value: Value| {
         let mut state = saved.clone();
         *state.pointer_mut(pointer).unwrap() = value;
-        node.request("anvil_loadState", json!([hex::encode_prefixed(state.to_string())])).await;
+        json!([hex::encode_prefixed(state.to_string())])
+    };
+
+    let node = start_anvil(&[]);
+    for (pointer, value) in [
+        ("/blocks/1/transactions/0", json!("of another version")),
+        ("/blocks/1/header/number", json!("0x2")),
+        ("/blocks/2/header", Value::Null),
+        ("/transactions/0/receipt", Value::Null),
+    ] {
+        let refused = node.try_request("anvil_loadState", dump_with(&saved, pointer, value)).await;
+        let error = refused.unwrap_err().to_string();
+        assert!(error.contains("to load only the accounts"), "{pointer}: {error}");
+        assert_eq!(node.head_number_and_timestamp().await.0, 0, "{pointer}");
+        assert_eq!(node.request("eth_getBalance", json!([KEYLESS_ACCOUNT])).await, "0x0");
+    }
+
+    // Early versions of anvil saved no receipts.
+    let early = saved.to_string().replace("\"blockraft_", "\"unknown_");
+    let mut early: Value = serde_json::from_str(&early).unwrap();
+    early["transactions"] = Value::Null;
+    for (state, pointer, value, transaction_count) in [
+        (&saved, "/blocks/1/header/withdrawalsRoot", Value::Null, "0x1"),
+        (&saved, "/transactions", Value::Null, "0x0"),
+        (&early, "/blocks/1/transactions/0", json!("of another version"), "0x0"),
+        (&early, "/blocks/2/header", Value::Null, "0x0"),
+    ] {
+        let node = start_anvil(&[]);
+        node.request("anvil_loadState", dump_with(state, pointer, value)).await;
         assert_eq!(node.head_number_and_timestamp().await.0, 3, "{pointer}");
         assert_eq!(
             node.request("eth_getBalance", json!([KEYLESS_ACCOUNT])).await,

@@ -158,27 +158,27 @@ async fn saved_chain_reloads_with_its_hashes_receipts_and_history() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn partially_loaded_state_file_is_not_overwritten() {
+async fn state_of_a_fork_starts_a_chain_at_its_height_or_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("state.json");
     let account = json!({ "nonce": 1, "balance": "0x1", "code": STORE_AND_LOAD_CODE, "storage": { "0x1": "0x5" } });
     let block = json!({ "number": 20_000_000, "timestamp": 1 });
     let fork = json!({ "block": block, "best_block_number": 20_000_000, "accounts": { KEYLESS_ACCOUNT: account } });
     std::fs::write(&file, format!("\u{feff}{fork}")).unwrap();
-    let node = start_anvil(&["--state", file.to_str().unwrap()]);
-    assert_eq!(
-        parse_quantity(
-            &node.request("eth_getStorageAt", json!([KEYLESS_ACCOUNT, "0x1", "latest"])).await
-        ),
-        5
-    );
-    node.stop();
-    assert_eq!(std::fs::read_to_string(&file).unwrap(), format!("\u{feff}{fork}"));
-    assert!(
-        std::fs::read_to_string(dir.path().join("state.blockraft.json"))
-            .unwrap()
-            .contains(STORE_AND_LOAD_CODE)
-    );
+    for height in [20_000_000, 20_000_001] {
+        let node = start_anvil(&["--state", file.to_str().unwrap()]);
+        assert_eq!(node.head_number_and_timestamp().await.0, height);
+        let slot = node.request("eth_getStorageAt", json!([KEYLESS_ACCOUNT, "0x1", "latest"]));
+        assert_eq!(parse_quantity(&slot.await), 5);
+        node.request("evm_mine", json!([])).await;
+        node.stop();
+    }
+
+    let node = start_anvil(&[]);
+    let dump = json!([alloy_primitives::hex::encode_prefixed(fork.to_string())]);
+    let error = node.try_request("anvil_loadState", dump).await.unwrap_err().to_string();
+    assert!(error.contains("20000000 blocks up to 20000000 are missing"), "{error}");
+    assert_eq!(node.request("eth_getCode", json!([KEYLESS_ACCOUNT, "latest"])).await, "0x");
 }
 
 #[tokio::test(flavor = "multi_thread")]

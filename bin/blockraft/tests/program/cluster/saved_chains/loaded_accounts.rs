@@ -100,23 +100,17 @@ fn edits_that_exceed_a_frame_never_enter_the_log_of_a_cluster() {
     load_code(99, code(62));
     assert_eq!(head(), 0);
 
-    let snapshot = chain.rpc.call("evm_snapshot", json!([]));
-    for byte in 63..=68 {
-        set_code(byte);
-    }
-    chain.rpc.call("evm_setIntervalMining", json!([1]));
-    wait_until("a refused block", || {
-        let logs = ["net/node-1/node.log", "net/node-2/node.log"]
-            .map(|log| fs::read_to_string(dir.path().join(log)).unwrap());
-        logs.concat().contains("evm_revert or anvil_reset").then_some(())
-    });
-    wait_until("a leader", || chain.rpc.try_call("evm_setIntervalMining", json!([0])).ok());
-    assert_eq!(chain.rpc.call("evm_revert", json!([snapshot])), true);
+    let params = json!([Address::repeat_byte(63), code(63)]);
+    let error = chain.rpc.try_call("anvil_setCode", params).unwrap_err();
+    assert!(error.contains("call evm_mine"), "{error}");
+    assert_eq!(chain.rpc.call("eth_getCode", json!([Address::repeat_byte(63), "latest"])), "0x");
+    chain.rpc.call("anvil_setBalance", json!([PAYEE, "0x1"]));
 
     load_code(63, code(63));
     assert_eq!(head(), 1);
+    set_code(64);
     chain.rpc.call("evm_mine", json!([]));
-    for byte in [1, 62, 63] {
+    for byte in [1, 62, 63, 64] {
         let stored = chain.rpc.call("eth_getCode", json!([Address::repeat_byte(byte), "0x2"]));
         assert!(stored == code(byte), "{byte}");
     }

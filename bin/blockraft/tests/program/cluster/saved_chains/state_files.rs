@@ -1,0 +1,149 @@
+//! Tests of what a state file keeps from one run to the next, and of what a load may cost.
+
+use super::{start_chain, *};
+use blockraft_test_support::test_suite_archives::read_json;
+use std::io::Write;
+
+/// Returns the hash of each block of the chain.
+fn block_hashes(chain: &TestNode) -> Vec<Value> {
+    let numbers = 0..=chain.head_number();
+    numbers.map(|number| chain.block(&format!("{number:#x}"))["hash"].take()).collect()
+}
+
+fn balance(chain: &TestNode, address: &Value) -> Value {
+    chain.rpc.call("eth_getBalance", json!([address, "latest"]))
+}
+
+#[test]
+fn anvils_file_keeps_its_records_and_every_later_run() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("state.json");
+    let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../testdata/anvil");
+    let mut original = read_json(&files.join("anvil-1.5.1.json"));
+    original["historical_states"] = json!([[B256::repeat_byte(1), { "accounts": {} }]]);
+    fs::write(&file, format!("{original:#}")).unwrap();
+
+    let mut hashes = Vec::new();
+    let mut payments = Vec::new();
+    for _ in 0..3 {
+        let chain = start_chain(dir.path(), "anvil --state state.json");
+        assert_eq!(block_hashes(&chain)[..hashes.len()], hashes);
+        for payment in &payments {
+            chain.rpc.call("debug_traceTransaction", json!([payment]));
+        }
+        payments.push(chain.pay());
+        hashes = block_hashes(&chain);
+        chain.stop();
+
+        let mut saved = read_json(&file);
+        for block in saved["blocks"].as_array_mut().unwrap() {
+            block.as_object_mut().unwrap().remove("blockraft_changes");
+        }
+        for key in ["blocks", "transactions"] {
+            let records = saved[key].as_array().unwrap();
+            assert_eq!(records.len(), original[key].as_array().unwrap().len() + payments.len());
+            for record in original[key].as_array().unwrap() {
+                assert!(records.contains(record), "{key}: {record}");
+            }
+        }
+        assert_eq!(saved["historical_states"], original["historical_states"]);
+    }
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
+
+    let chain = start_chain(dir.path(), "anvil --state state.json");
+    chain.rpc.call("anvil_reset", json!([]));
+    let payment = chain.pay();
+    chain.stop();
+    let saved = read_json(&file);
+    assert_eq!(saved["transactions"].as_array().unwrap().len(), 1);
+    assert_eq!(saved["transactions"][0]["info"]["transaction_hash"], payment);
+    assert_eq!(saved.get("historical_states"), None);
+}
+
+#[test]
+fn old_empty_blocks_keep_their_hashes() {
+    let dir = tempfile::tempdir().unwrap();
+    let line = "anvil --hardfork paris --state state.json";
+    let chain = start_chain(dir.path(), line);
+    chain.rpc.call("anvil_mine", json!([10_010, 3]));
+    let head = chain.block("latest");
+    chain.stop();
+
+    assert_eq!(start_chain(dir.path(), line).block("latest"), head);
+}
+
+#[test]
+fn saved_chain_keeps_its_hashes_under_other_flags() {
+    let dir = tempfile::tempdir().unwrap();
+    let chain = start_chain(dir.path(), "anvil --state state.json --accounts 2");
+    chain.pay();
+    let emptied = chain.rpc.call("eth_accounts", json!([]))[1].take();
+    chain.rpc.call("anvil_setBalance", json!([emptied, "0x0"]));
+    let mut hashes = block_hashes(&chain);
+    chain.stop();
+
+    for (flags, gas_limit) in [
+        ("--accounts 3 --balance 1 --gas-limit 9000000", 9_000_000),
+        ("--accounts 3 --block-time 3600", 30_000_000),
+    ] {
+        let chain = start_chain(dir.path(), &format!("anvil --state state.json {flags}"));
+        assert_eq!(block_hashes(&chain), hashes, "{flags}");
+        assert_eq!(balance(&chain, &emptied), "0x0", "{flags}");
+        let added = chain.rpc.call("eth_accounts", json!([]))[2].take();
+        assert_eq!(balance(&chain, &added), "0xde0b6b3a7640000", "{flags}");
+        chain.rpc.call("evm_mine", json!([]));
+        assert_eq!(parse_quantity(&chain.block("latest")["gasLimit"]), gas_limit, "{flags}");
+        hashes = block_hashes(&chain);
+        chain.stop();
+    }
+}
+
+#[test]
+fn start_that_would_erase_history_from_the_file_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let source = start_chain(dir.path(), "anvil --dump-state state.json");
+    source.pay();
+    source.stop();
+    let saved = fs::read(dir.path().join("state.json")).unwrap();
+    let upstream = start_chain(dir.path(), "anvil");
+    upstream.rpc.call("anvil_mine", json!([5]));
+
+    let fork = format!("--no-storage-caching -f http://127.0.0.1:{}", upstream.port);
+    for (flags, cause) in [(&*fork, "would erase history"), ("--hardfork paris", "other hashes")] {
+        let line = format!("anvil --port 0 --state state.json {flags}");
+        let error = run(dir.path(), &line).unwrap_err();
+        assert!(error.contains(cause), "{error}");
+        assert!(fs::read(dir.path().join("state.json")).unwrap() == saved, "{flags}");
+
+        let line = format!("anvil --load-state state.json --dump-state other.json {flags}");
+        assert_eq!(balance(&start_chain(dir.path(), &line), &json!(PAYEE)), "0x1");
+    }
+}
+
+#[test]
+fn failed_last_save_is_the_exit_code() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::create_dir(dir.path().join("gone")).unwrap();
+    let mut chain = start_chain(dir.path(), "anvil --dump-state gone/state.json");
+    fs::remove_dir(dir.path().join("gone")).unwrap();
+    assert_eq!(chain.process.stop("TERM").code(), Some(1));
+    assert!(chain.process.stderr().contains("cannot save the state"));
+}
+
+#[test]
+fn request_may_not_need_a_large_zstd_window() {
+    let dir = tempfile::tempdir().unwrap();
+    let chain = start_chain(dir.path(), "anvil");
+    let load = |window_log| {
+        let mut encoder = zstd::Encoder::new(Vec::new(), 1).unwrap();
+        encoder.window_log(window_log).unwrap();
+        encoder.write_all(br#"{"accounts":{}}"#).unwrap();
+        // A flush before the end keeps zstd from shrinking the window to the content.
+        encoder.flush().unwrap();
+        let dump = hex::encode_prefixed(encoder.finish().unwrap());
+        chain.rpc.try_call("anvil_loadState", json!([dump]))
+    };
+    assert_eq!(load(27), Ok(json!(true)));
+    let error = load(28).unwrap_err();
+    assert!(error.contains("without `--long`"), "{error}");
+}
