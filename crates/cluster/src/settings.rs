@@ -3,6 +3,7 @@
 
 mod cluster_settings;
 mod hardfork_contracts;
+mod overridden_settings;
 mod unsupported_settings;
 mod zero_gas_price;
 
@@ -19,7 +20,6 @@ use alloy_consensus::Header;
 use blockraft_api::{AllowlistBackend, AllowlistChangeError, async_trait};
 use blockraft_pipeline::{
     chain::{ReplicatedChain, missing_system_contracts},
-    clock,
     peers::{
         JsonPeerRequest, LeaderRequest, LeaderRequestError, PeerClient, PeerMessageKind,
         PeerRequestError, wire_messages,
@@ -36,6 +36,7 @@ use blockraft_upstream::UpstreamClient;
 use bytes::Bytes;
 use futures::{FutureExt, future::join_all};
 use hardfork_contracts::with_required_contracts;
+use overridden_settings::override_refusal_reason;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
@@ -269,6 +270,10 @@ impl SettingsService {
         if let Some(reason) = self.block_source_refusal(request).await {
             return SettingsCommandResponse::Refused(reason.to_owned());
         }
+        let development = self.chain.store.development_state();
+        if let Some(reason) = override_refusal_reason(request, &development.controls) {
+            return SettingsCommandResponse::Refused(reason);
+        }
         if let Err(reason) = self.check_free_gas(request).await {
             return SettingsCommandResponse::Refused(reason.to_string());
         }
@@ -373,7 +378,7 @@ impl SettingsService {
     /// Sets the activation time of a change's hardfork to the timestamp of the next block.
     fn with_hardfork_time(&self, mut change: SettingsChange, head: &Header) -> SettingsChange {
         if let Some(upgrade) = &mut change.hardfork {
-            let now_ms = 1000 * clock::unix_now_seconds();
+            let now_ms = self.monitor.clock.now().unix_ms;
             upgrade.time =
                 self.chain.store.development_state().controls.next_block_timestamp(now_ms, head, 0);
             // Payloads install no contracts, so the record must name only the hardforks.
