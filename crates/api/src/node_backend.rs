@@ -7,7 +7,7 @@ use crate::{
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes, U256};
-use blockraft_execution::BlockAttributes;
+use blockraft_execution::{BlockAttributes, TxTimeoutWatchdog};
 use blockraft_primitives::{
     AccountProof, ClusterOptions, NodeId, SealedBlock, StateDiff, StateReadError, Transaction,
 };
@@ -68,8 +68,13 @@ pub trait RpcBackend: Send + Sync {
         None
     }
 
-    /// Returns the wall-clock time in seconds since 1970.
+    /// Returns the time of the leader's clock, in seconds since 1970.
     fn unix_seconds(&self) -> u64;
+
+    /// Returns a watchdog that aborts a transaction after the same time as in the leader's block.
+    fn tx_watchdog(&self) -> Option<TxTimeoutWatchdog> {
+        None
+    }
 
     /// Returns the Merkle proof of an account and its slots in the state that a block's header
     /// commits to, with `changes` on top. Blocking. Like [`Self::state_root_with_changes`] and

@@ -277,7 +277,7 @@ impl NodeServices {
         if !status.is_leader() || !has_other_voters {
             return;
         }
-        let transfer = self.tasks.peers.raft.transfer_leadership(None);
+        let transfer = self.tasks.monitor.transfer_leadership();
         match tokio::time::timeout(SHUTDOWN_LEADERSHIP_TRANSFER_TIMEOUT, transfer).await {
             Ok(Ok(to)) => tracing::info!(
                 to = node_number_from_raft_id(to),

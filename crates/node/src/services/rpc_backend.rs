@@ -10,11 +10,12 @@ use blockraft_api::{
     RpcBackend, RpcBackendError, RpcContext, TxTimeline, VisibleLogPosition, async_trait,
 };
 use blockraft_cluster::health::PeerMonitor;
-use blockraft_execution::BlockAttributes;
+use blockraft_execution::{BlockAttributes, TxTimeoutWatchdog};
 use blockraft_external_blocks::{follow::FollowService, replay::BlockReplayService};
 use blockraft_pipeline::{
     ChainError,
     chain::ReplicatedChain,
+    clock::BlockTimestampClock,
     execute::ExecutionDistributor,
     peers::{LeaderRequestError, PeerClient},
     pick::BlockBuilder,
@@ -66,6 +67,7 @@ pub(super) fn build_rpc_context(
             monitor: tasks.monitor.clone(),
             follow: tasks.follow.clone(),
             kind: tasks.kind,
+            clock: tasks.monitor.clock.clone(),
             catch_up_barrier: AsyncMutex::default(),
         }),
         dev_chain_backend: tasks.test_method_service().map(development),
@@ -81,6 +83,7 @@ struct NodeRpcBackend {
     monitor: Arc<PeerMonitor>,
     follow: Arc<FollowService>,
     kind: MemberChainKind,
+    clock: BlockTimestampClock,
     /// The start time of the last read barrier that `catch_up_to` has passed. The lock is held
     /// during a barrier, so that waiting requests share the next one.
     catch_up_barrier: AsyncMutex<Option<Instant>>,
@@ -128,7 +131,11 @@ impl RpcBackend for NodeRpcBackend {
     }
 
     fn unix_seconds(&self) -> u64 {
-        blockraft_pipeline::clock::unix_now_seconds()
+        self.clock.now().unix_ms / 1000
+    }
+
+    fn tx_watchdog(&self) -> Option<TxTimeoutWatchdog> {
+        Some(self.builder.watchdog.with_separate_progress())
     }
 
     fn account_proof(

@@ -29,6 +29,10 @@ use incremental_update::PendingBlockTotals;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
+/// How much later than a request the cached block may be, in seconds. It can have been built while
+/// the request waited, but a larger lead shows that the clock has been set back.
+const CACHED_BLOCK_LEAD_SECONDS_MAX: u64 = 2;
+
 /// The pool's transactions that fit the next block, executed on the head.
 #[derive(Debug)]
 pub(crate) struct PendingBlock {
@@ -106,8 +110,10 @@ impl RpcApi {
         let timestamp = self.next_block_attributes(&self.store.head_arc()).timestamp;
         // Held during a build, so that the requests that wait share the next one.
         let mut cached = self.pending_cache.lock();
-        let current =
-            cached.take().filter(|pending| pending.executed.block.header.timestamp >= timestamp);
+        let usable = timestamp..=timestamp.saturating_add(CACHED_BLOCK_LEAD_SECONDS_MAX);
+        let current = cached
+            .take()
+            .filter(|pending| usable.contains(&pending.executed.block.header.timestamp));
         let current =
             current.and_then(|mut pending| catch_up(&mut pending, watermark).then_some(pending));
         let pending = cached.insert(current.map_or_else(|| self.build_pending(None), Ok)?);
@@ -202,7 +208,9 @@ impl RpcApi {
         let deadline = Some(ExecutionDeadline::new(move || Instant::now() >= expires_at));
         let is_fork = self.fork_backend().is_some();
         let code_cache = (!is_fork).then(|| self.caches.code.clone());
-        let options = ExecutionOptions { deadline, code_cache, ..ExecutionOptions::default() };
+        let watchdog = self.backend.tx_watchdog();
+        let options =
+            ExecutionOptions { deadline, code_cache, watchdog, ..ExecutionOptions::default() };
         let built = build_block_parallel(
             input,
             &SystemSlotSkippingReader::new(view.with_shared_reads(), is_fork.then_some(input)),
