@@ -35,6 +35,12 @@ pub enum NodeError {
          remove --authrpc.* and --fork-url"
     )]
     ConflictingBlockSources,
+    /// The node would build blocks on a chain that a consensus client drives.
+    #[error(
+        "a consensus client supplies this chain's blocks, and without the Engine API this node would fork it: give \
+         --authrpc.port. To continue the chain without that client, export it and import it into a new directory"
+    )]
+    EngineApiOmitted,
     /// A directory that was imported with another cluster's take-over (its switch from following a
     /// chain to building it) cannot become a replica.
     #[error(

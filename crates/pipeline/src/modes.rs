@@ -8,5 +8,6 @@ pub(crate) mod fork_blocks;
 pub(crate) mod multi_step_entries;
 pub mod read_only;
 
+pub use engine_payloads::has_logged_forkchoice;
 pub use follower_chain_view::has_instant_finality;
 pub use read_only::{has_imported_head, is_read_only_chain};

@@ -7,6 +7,7 @@ use blockraft_pipeline::{
     ChainError,
     apply::PersistenceService,
     chain::{self, ChainOptions, ReplicatedChain},
+    modes::has_logged_forkchoice,
     pick::BlockBuilder,
     state_root,
 };
@@ -107,8 +108,8 @@ pub(super) async fn open_storage(
     opening.await.map_err(|_| OPEN_TASK_ENDED_ERROR)?
 }
 
-/// Refuses two sources of blocks, and warns if a chain whose blocks came from a consensus client is
-/// about to be continued with locally built blocks.
+/// Refuses two sources of blocks, and locally built blocks on a chain whose blocks come from a
+/// consensus client.
 fn check_block_source(config: &NodeServicesConfig, store: &Store) -> Result<(), NodeError> {
     let kind = config.chain_kind(store);
     let head = store.head();
@@ -119,16 +120,12 @@ fn check_block_source(config: &NodeServicesConfig, store: &Store) -> Result<(), 
     {
         return Err(NodeError::ConflictingBlockSources);
     }
-    // A development chain may also have such blocks from a saved state.
-    let was_driven = head.number > genesis.header.number
-        && !BlockProposer::is_cluster_block(&head)
-        && store.development_state().last_change_log_index == 0;
-    if was_driven && !has_upstream && kind.builds_all_blocks() {
-        tracing::warn!(
-            head = head.number,
-            "the last block came from a consensus client, but this node was started without the Engine API and builds \
-             its own blocks: to stay on the client's chain, restart the node with --authrpc.*"
-        );
+
+    // The head may be the first block, because a crash can leave all later ones in the log.
+    let has_own_head =
+        head.number > genesis.header.number && BlockProposer::is_cluster_block(&head);
+    if !has_upstream && kind.builds_all_blocks() && !has_own_head && has_logged_forkchoice(store)? {
+        return Err(NodeError::EngineApiOmitted);
     }
     Ok(())
 }

@@ -15,7 +15,15 @@ use blockraft_primitives::{
 };
 use blockraft_raft::partial_application_payload;
 use blockraft_replica::{PayloadBranch, ReplicaError};
+use blockraft_storage::{StorageError, Store};
 use std::sync::Arc;
+
+/// Returns whether the log has a head that a consensus client or a followed chain has selected.
+pub fn has_logged_forkchoice(store: &Store) -> Result<bool, StorageError> {
+    let is_head =
+        |record: &[u8]| partial_application_payload(record).is_some_and(is_new_head_entry);
+    Ok(!store.raft_log().read_newest_matching(u64::MAX, 1, is_head)?.is_empty())
+}
 
 impl ReplicatedChain {
     /// Restores the Engine API's submitted payloads and payload build requests from the applied log

@@ -2,12 +2,16 @@
 
 use crate::cluster::{
     engine_api::authenticated_engine_client,
-    harness::{BINARY_PATH, Devnet, eventually, reserve_ports, rpc_call, run_on_datadir},
+    harness::{
+        BINARY_PATH, Devnet, blockraft_command, eventually, reserve_ports, rpc_call, run_on_datadir,
+    },
     replaced_blocks::{call_with_retries, head_hash, move_leadership_to, wait_for_same_head},
+    split_brain::{kill_and_wait, wait_until_ready},
     upgrade::release_binary,
 };
 use alloy_primitives::{Address, B256};
 use blockraft_rpc::JwtSecret;
+use blockraft_test_support::NodeProcess;
 use serde_json::{Value, json};
 use std::{fs, path::Path, time::Duration};
 
@@ -106,6 +110,27 @@ async fn replica_cluster_halts_if_its_upstream_reorgs_to_a_block_that_a_majority
         eventually("the cluster halts", POLL_TIMEOUT, has_halted).await;
         assert_eq!(head_hash(node).await, halted_head);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn start_without_the_engine_api_does_not_fork_the_clients_chain() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut chain =
+        EngineDrivenChain::start(Path::new(BINARY_PATH), dir.path(), GENESIS_PATH).await;
+    chain.build_blocks(0, 2).await;
+    let node = chain.net.node(1);
+    kill_and_wait(node).await;
+
+    let rpc_addr = node.url.trim_start_matches("http://");
+    let mut command = blockraft_command(&["node", "--raft-addr", &node.raft_addr]);
+    command.args(["--rpc-addr", rpc_addr, "--datadir"]).arg(&node.datadir);
+    let mut refused = NodeProcess::spawn(&mut command);
+    assert!(!refused.wait_for_exit().success());
+    assert!(refused.stderr().contains("give --authrpc.port"), "{}", refused.stderr());
+
+    node.restart();
+    wait_until_ready(node).await;
+    assert_eq!(head_hash(node).await, chain.hashes[2]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
