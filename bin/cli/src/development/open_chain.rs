@@ -69,9 +69,7 @@ pub(super) fn open_or_create_chain(
             if args.genesis.is_none() {
                 drop_unknown_accounts(args, &last_run, &mut accounts);
             }
-            for conflict in ignored_flag_warnings(args, &stored, &last_run, &accounts) {
-                terminal_output::print_warning(&conflict);
-            }
+            check_genesis_flags(args, &stored, &last_run, &accounts)?;
             match args.genesis {
                 Some(_) => reconcile_genesis_file(create(file, &accounts)?, stored),
                 None => stored,
@@ -185,13 +183,14 @@ fn drop_unknown_accounts(
     }
 }
 
-/// Returns a warning for each flag that differs from the stored genesis.
-fn ignored_flag_warnings(
+/// Compares the flags with the stored genesis. One that asks for another chain id or other rules is
+/// refused, and one that differs in a starting value causes a warning.
+fn check_genesis_flags(
     args: &DevChainArgs,
     stored: &ClusterGenesis,
     last_run: &LastRunSettings,
     accounts: &[DevAccount],
-) -> Vec<String> {
+) -> anyhow::Result<()> {
     // There is no `..`, so that a new flag must be considered here.
     let DevChainArgs {
         hardfork,
@@ -199,7 +198,7 @@ fn ignored_flag_warnings(
         balance,
         gas_limit,
         timestamp,
-        genesis: _,
+        genesis,
         accounts: _,
         mnemonic: _,
         block_time: _,
@@ -236,11 +235,27 @@ fn ignored_flag_warnings(
         ),
         ("--balance", balance.map(ether), ether(funds), ", or call anvil_setBalance"),
     ];
-    let warnings = rows.into_iter().filter_map(|(flag, given, stored_value, remedy)| {
-        let given = given.filter(|given| *given != stored_value)?;
-        Some(format!("{flag} {given} is ignored: the existing chain began with {stored_value}; give a new --datadir{remedy}"))
-    });
-    warnings.collect()
+
+    // The command that created a chain must keep starting it. A reset replaces a fork's genesis,
+    // and an upstream or a file may add hardforks that `--hardfork` cannot name.
+    let fork = stored.options.fork.as_ref();
+    let is_binding = |flag: &str| match flag {
+        "--chain-id" => fork.is_none_or(|fork| fork.first_hashes.is_none()),
+        "--hardfork" => fork.is_none() && genesis.is_none(),
+        _ => false,
+    };
+    for (flag, given, stored_value, remedy) in rows {
+        let Some(given) = given.filter(|given| *given != stored_value) else { continue };
+        anyhow::ensure!(
+            !is_binding(flag),
+            "{flag} {given} contradicts the existing chain, which began with {stored_value}: \
+             remove the flag to continue that chain, or give a new --datadir{remedy}"
+        );
+        terminal_output::print_warning(&format!(
+            "{flag} {given} is ignored: the existing chain began with {stored_value}; give a new --datadir{remedy}"
+        ));
+    }
+    Ok(())
 }
 
 /// Warns about the parts of `--genesis` that an existing chain ignores, and returns the genesis for

@@ -171,6 +171,8 @@ async fn no_flag_is_silently_ignored_on_restart() {
         for (base, mut rows) in [
             ("plain", vec![row("--genesis other.json", Refusal("new --datadir"))]),
             ("plain", vec![row(&fork, Refusal("new --datadir"))]),
+            ("plain", vec![row("--chain-id 5", Refusal("remove the flag"))]),
+            ("plain", vec![row("--hardfork cancun", Refusal("remove the flag"))]),
             ("plain", vec![row("--nodes 2", Refusal("new --datadir"))]),
             ("plain", vec![row(&fork.replace("fork-url", "follow"), Refusal("the genesis file"))]),
             ("plain", vec![row("--raft-election-ms 1", Refusal("raise it"))]),
@@ -253,8 +255,6 @@ async fn no_flag_is_silently_ignored_on_restart() {
             (
                 "plain",
                 vec![
-                    row("--chain-id 5", Warning),
-                    row("--hardfork cancun", Warning),
                     row("--gas-limit 7000000", Warning),
                     row("--balance 3", Warning),
                     row("--accounts 21", Warning),
@@ -300,13 +300,19 @@ async fn no_flag_is_silently_ignored_on_restart() {
             (&forked, vec![row("--fork-block-number 9", Refusal("new --datadir"))]),
             (
                 &forked,
-                vec![
-                    row("--fork-block-number -1", Warning),
-                    row("--fork-chain-id 9", Warning),
-                    row("--fork-cache cache", Warning),
-                ],
+                vec![row("--fork-block-number -1", Warning), row("--fork-cache cache", Warning)],
             ),
-            (&forked, vec![row(&format!("--fork-transaction-hash 0x{:064}", 1), Warning)]),
+            (
+                &forked,
+                vec![row("--fork-chain-id 9 --fork-block-number 0", Refusal("new --datadir"))],
+            ),
+            (
+                &forked,
+                vec![row(
+                    &format!("--fork-transaction-hash 0x{:064}", 1),
+                    Refusal("new --datadir"),
+                )],
+            ),
         ] {
             rows.retain(|(flag, _)| offered.contains(&flag.split(' ').next().unwrap()));
             if rows.is_empty() {

@@ -85,9 +85,20 @@ impl PersistentForkSetup {
                  (--fork-block-number), or use a new --datadir"
             );
         }
+        // After a reset, the command that created the fork may name another chain.
+        let was_reset = genesis.options.fork.as_ref().is_some_and(|it| it.first_hashes.is_some());
+        for (flag, asks_for_other_fork) in [
+            ("--fork-transaction-hash", args.fork_transaction_hash.is_some()),
+            ("--fork-chain-id", args.fork_chain_id.is_some_and(|id| id != chain_id) && !was_reset),
+        ] {
+            ensure!(
+                !asks_for_other_fork,
+                "{source_name} holds a fork of chain {chain_id} at block {number}: remove {flag} \
+                 to continue it, or use a new --datadir"
+            );
+        }
         for (flag, is_ignored) in [
             ("--fork-block-number", matches!(block, Some(ForkBlockSelector::BelowHead(_)))),
-            ("--fork-transaction-hash", args.fork_transaction_hash.is_some()),
             ("--fork-chain-id", args.fork_chain_id.is_some_and(|id| id != chain_id)),
             ("--fork-cache", args.fork_cache.is_some()),
         ] {
