@@ -1,14 +1,17 @@
 //! Arguments of `blockraft anvil`, which has the same flags and defaults as Foundry's anvil.
 
 use super::{
-    BlockTimeMs, ExecutionAuditModeArg, ForkArgs, fork::parse_chain_id, parse_block_time,
-    parse_ether_as_wei,
+    BlockTimeMs, ExecutionAuditModeArg, ForkArgs,
+    fork::parse_chain_id,
+    list_items::{ListItem, list_of, parse_origin_pattern},
+    parse_block_time, parse_ether_as_wei,
 };
 use crate::accounts::{DEV_DERIVATION_PATH, DEV_MNEMONIC};
 use alloy_primitives::{Address, U256};
 use blockraft_primitives::{AnvilOptions, Hardfork};
 use clap::{
-    Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, ValueEnum, parser::ValueSource,
+    Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, ValueEnum,
+    builder::PathBufValueParser, parser::ValueSource,
 };
 use std::{net::IpAddr, path::PathBuf, sync::OnceLock};
 
@@ -21,6 +24,7 @@ pub(crate) struct AnvilArgs {
     pub(crate) port: u16,
     /// IP addresses to listen on, comma separated.
     #[arg(long, env = "ANVIL_IP_ADDR", default_value = "127.0.0.1", value_delimiter = ',')]
+    #[arg(value_parser = list_of::<IpAddr>())]
     pub(crate) host: Vec<IpAddr>,
     /// Also serve JSON-RPC over IPC, on a Unix socket at this path.
     #[arg(long, visible_alias = "ipcpath", value_name = "PATH", num_args = 0..=1, default_missing_value = "/tmp/anvil.ipc")]
@@ -32,7 +36,8 @@ pub(crate) struct AnvilArgs {
     #[arg(long, default_value = "10000", value_parser = parse_ether_as_wei)]
     pub(crate) balance: U256,
     /// Fund additional accounts, with the amounts in ether.
-    #[arg(long, value_name = "ADDRESS:AMOUNT", value_delimiter = ' ', num_args = 1.., value_parser = parse_funding)]
+    #[arg(long, value_name = "ADDRESS:AMOUNT", value_delimiter = ' ', num_args = 1..)]
+    #[arg(value_parser = ListItem(parse_funding))]
     pub(crate) fund_accounts: Vec<(Address, U256)>,
     /// BIP-39 phrase that the accounts are derived from.
     #[arg(short, long, default_value = DEV_MNEMONIC)]
@@ -136,13 +141,15 @@ pub(crate) struct AnvilArgs {
     /// They name contracts, calls, events and errors, and are reloaded after each build or
     /// deployment.
     #[arg(long, env = "BLOCKRAFT_ARTIFACTS", value_name = "DIR", value_delimiter = ',')]
+    #[arg(value_parser = ListItem(PathBufValueParser::new()))]
     pub(crate) artifacts: Vec<PathBuf>,
     /// Print nothing.
     #[arg(short = 'q', long, visible_alias = "quiet")]
     pub(crate) silent: bool,
-    /// Browser origins that may send cross-origin requests (CORS).
-    #[arg(long, default_value = "*")]
-    pub(crate) allow_origin: String,
+    /// Browser origins that may send cross-origin requests (CORS), comma separated.
+    #[arg(long, default_value = "*", value_delimiter = ',')]
+    #[arg(value_parser = ListItem(parse_origin_pattern))]
+    pub(crate) allow_origin: Vec<String>,
     /// Refuse cross-origin requests from browsers, except from pages on localhost.
     #[arg(long)]
     pub(crate) no_cors: bool,

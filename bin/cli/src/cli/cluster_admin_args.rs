@@ -2,7 +2,7 @@
 
 use super::{
     ClusterAddArgs, ClusterInitArgs, ClusterMemberArg, ClusterRemoveArgs, ClusterRenewArgs,
-    DEFAULT_CLUSTER_NAME, MEMBER_CERT_DAYS_DEFAULT, parse_member,
+    DEFAULT_CLUSTER_NAME, MEMBER_CERT_DAYS_DEFAULT, list_items::list_of, parse_member,
 };
 use crate::system::datadir::resolve_running_member_dir;
 use anyhow::{Context, bail};
@@ -79,6 +79,7 @@ pub(crate) struct MemberCertificateArgs {
     pub(crate) dir: PathBuf,
     /// Node ids of the members, comma separated.
     #[arg(long, env = "BLOCKRAFT_NODE_ID", value_delimiter = ',', required = true)]
+    #[arg(value_parser = list_of::<NodeId>())]
     pub(crate) node_id: Vec<NodeId>,
     /// Create only the files that do not exist yet, including the CA's, so that a container can run
     /// this command at every start.
@@ -158,6 +159,7 @@ pub(crate) enum MemberCommand {
     Promote {
         /// The node ids of the members to promote.
         #[arg(value_name = "ID", required = true, value_delimiter = ',')]
+        #[arg(value_parser = list_of::<NodeId>())]
         ids: Vec<NodeId>,
         #[command(flatten)]
         node: RunningNodeArgs,

@@ -15,11 +15,15 @@ use anyhow::{Context, ensure};
 use blockraft_dialler::bind_tcp_listener;
 use blockraft_forwarder::{RpcForwarderConfig, run_rpc_forwarder};
 use blockraft_rpc::ShutdownDrainPolicy;
-use std::{net::SocketAddr, process::ExitCode};
+use std::{collections::BTreeSet, net::SocketAddr, process::ExitCode};
 use tokio::{net::TcpListener, sync::oneshot};
 
-pub(crate) fn run(args: RpcForwarderArgs) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(mut args: RpcForwarderArgs) -> anyhow::Result<ExitCode> {
     start_logging();
+    // A repeated address would count twice towards the majority that selects the cluster.
+    let mut seen = BTreeSet::new();
+    args.members.retain(|member| seen.insert(member.to_ascii_lowercase()));
+
     let address = with_ipv4_fallback(SocketAddr::new(args.host, args.cluster_port));
     let local_addresses =
         [locally_reachable_address(address).to_string(), format!("localhost:{}", address.port())];

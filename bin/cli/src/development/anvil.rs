@@ -144,8 +144,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
                 services.execute_development_command(command).await?;
             }
         }
-        let relays =
-            start_extra_listeners(&args, locally_reachable_address(running.rpc_addr())).await?;
+        let relays = start_extra_listeners(&args, locally_reachable_address(running.rpc_addr()))?;
         // A script may stop the node as soon as it has a response or the banner.
         let stop = signals::wait_for_stop_or_hangup();
         running.start_serving();
@@ -190,8 +189,7 @@ fn node_args(args: &AnvilArgs, block_time: BlockTimeMs) -> anyhow::Result<NodeAr
         client_name: Some("anvil".to_owned()),
         ..SharedNodeArgs::default()
     };
-    let http_corsdomain =
-        Some(if args.no_cors { Vec::new() } else { vec![args.allow_origin.clone()] });
+    let http_corsdomain = Some(if args.no_cors { Vec::new() } else { args.allow_origin.clone() });
     NodeArgs { shared, http_corsdomain, block_time: Some(block_time), ..NodeArgs::default() }
         .with_development_defaults()
 }
@@ -256,13 +254,13 @@ fn commands_after_load(
     commands
 }
 
-async fn start_extra_listeners(
+fn start_extra_listeners(
     args: &AnvilArgs,
     rpc_addr: SocketAddr,
 ) -> anyhow::Result<Vec<ExtraRpcListenerFuture>> {
     let mut started = Vec::new();
     for host in args.host.iter().skip(1) {
-        started.push(extra_rpc_listeners::listen_tcp(*host, rpc_addr).await?);
+        started.push(extra_rpc_listeners::listen_tcp(*host, rpc_addr)?);
     }
     started.extend(
         args.ipc

@@ -92,7 +92,6 @@ pub(crate) fn run(mut args: DevnetArgs, format: OutputFormat) -> anyhow::Result<
     }
     let listener =
         listen_addresses::bind_cluster_address(&args, &reserved, &mut plan.last_run.cluster_port)?;
-    listener.set_nonblocking(true)?;
     if let Some(seed) = seed {
         seed.install(&plan.genesis, &plan.fork_options, &plan.seeded_members(), &plan.last_run)?;
     }

@@ -28,7 +28,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(super) type ExtraRpcListenerFuture = BoxFuture<'static, Infallible>;
 
 /// Listens on an additional TCP address, and relays its connections to the node's RPC port.
-pub(super) async fn listen_tcp(
+pub(super) fn listen_tcp(
     host: IpAddr,
     rpc_addr: SocketAddr,
 ) -> anyhow::Result<ExtraRpcListenerFuture> {
