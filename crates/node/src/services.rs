@@ -237,6 +237,7 @@ impl NodeServices {
             error = self.persister.wait_for_failure() => error,
             Ok(damage) = &mut self.failures.scrub => NodeError::StateDamaged(damage),
             Ok(error) = &mut self.failures.divergence => error.into(),
+            Ok(error) = &mut self.failures.founding => error.into(),
             name = self.spawner.wait_for_critical_exit() => NodeError::task_ended(name),
         }
     }

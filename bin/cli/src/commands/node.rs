@@ -220,7 +220,17 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
     if let Some(genesis) = &args.genesis {
         let node_id = args.node_id.context("--genesis requires --node-id")?;
         let name = args.cluster_name.clone().unwrap_or_else(|| init::read_cluster_name(&datadir));
-        let adapt = if is_development { development_member::into_development_genesis } else { Ok };
+        let is_sole_founder = is_sole_founder(&args, node_id);
+        let adapt = |mut given: ClusterGenesis| {
+            if is_sole_founder {
+                given = init::check_unless_initialised(&datadir, given)?;
+            }
+            if is_development {
+                development_member::into_development_genesis(given)
+            } else {
+                Ok(given)
+            }
+        };
         let prepare = || match init::prepare_datadir_from_genesis_file(
             &datadir, genesis, adapt, node_id, &name,
         ) {
@@ -277,14 +287,8 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             "no members configured: this node will resume its existing cluster membership, or wait to be added to a cluster",
         );
     }
-    for (index, member) in members.iter().enumerate() {
-        let is_duplicate = members[..index].iter().any(|earlier| earlier.id == member.id);
-        anyhow::ensure!(
-            !is_duplicate,
-            "--members names node {} twice: give each member a unique id",
-            member.id
-        );
-    }
+    ensure_distinct_ids("--members", &members)?;
+    ensure_distinct_ids("--peers", args.peers.as_deref().unwrap_or_default())?;
     let to_member_entry = |m: ClusterMemberArg| {
         (m.id, MemberAddresses { raft_addr: m.raft_addr, rpc_addr: m.rpc_addr })
     };
@@ -314,6 +318,28 @@ fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
     let mut config = common_node_config(&args, datadir, rpc_addr, raft)?;
     config.fork.upstream = upstream.map(|(upstream, _)| upstream);
     Ok(NodeConfig { engine_api, follow_chain, ..config })
+}
+
+/// Returns whether the flags make a node without a log found a chain alone. Any other node learns
+/// from its peers whether there is a chain already.
+fn is_sole_founder(args: &NodeArgs, node_id: u64) -> bool {
+    let mut known = args.members.iter().chain(&args.peers).flatten();
+    args.members.is_some()
+        && known.all(|member| member.id == node_id)
+        && args.bootstrap != Some(false)
+        && !args.follow.is_enabled()
+}
+
+fn ensure_distinct_ids(flag: &str, members: &[ClusterMemberArg]) -> anyhow::Result<()> {
+    for (index, member) in members.iter().enumerate() {
+        let is_duplicate = members[..index].iter().any(|earlier| earlier.id == member.id);
+        anyhow::ensure!(
+            !is_duplicate,
+            "{flag} names node {} twice: give each member a unique id",
+            member.id
+        );
+    }
+    Ok(())
 }
 
 /// Converts the options of any node to its configuration, without the Engine API and upstreams.

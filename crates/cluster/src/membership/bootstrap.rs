@@ -9,7 +9,9 @@ use blockraft_membership::{
     ClusterBootstrapPolicy, ClusterBootstrapStep, NodeDiscoveryInfo, PeerDiscoveryResponses,
 };
 use blockraft_pipeline::observe::ReadinessFault;
-use blockraft_primitives::{NodeId, generate_raft_id, node_number_from_raft_id};
+use blockraft_primitives::{
+    MemberMode, NewChainError, NodeId, generate_raft_id, node_number_from_raft_id,
+};
 use blockraft_raft::{
     MemberAddresses, MembershipChangeError, all_members_in_log, applied_cluster_members,
     log_has_lost_entries, needs_new_raft_id, skip_lost_log_entries, summarize_member_log,
@@ -148,16 +150,20 @@ pub struct ClusterBootstrapTask {
 }
 
 impl ClusterBootstrapTask {
-    /// Runs until the node has bootstrapped or joined a cluster, and so has a Raft log.
-    pub async fn run(self) {
+    /// Runs until the node has bootstrapped or joined a cluster, and so has a Raft log. Fails
+    /// instead of founding a chain that would not obey its genesis.
+    pub async fn run(self) -> Result<(), MemberStartError> {
         // The fault ends with the first entry, even while a request to another initial member
         // hangs.
         let clear_fault = async {
             let _ =
                 self.monitor.raft.clone().wait_for(|status| status.last_log_index.is_some()).await;
             self.monitor.faults.set(ReadinessFault::NoRaftLog, None);
+            Ok(())
         };
-        tokio::join!(self.bootstrap_or_join(), clear_fault);
+        tokio::try_join!(self.bootstrap_or_join(), clear_fault)
+            .map(drop)
+            .map_err(MemberStartError::NewChain)
     }
 
     /// Reports why this node has no cluster yet in the node's status, unless that names a refused
@@ -172,7 +178,7 @@ impl ClusterBootstrapTask {
         );
     }
 
-    async fn bootstrap_or_join(&self) {
+    async fn bootstrap_or_join(&self) -> Result<(), NewChainError> {
         let started_at = Instant::now();
         let founder = ClusterBootstrapPolicy { may_bootstrap: self.may_bootstrap };
         let mut logged_reason = String::new();
@@ -197,12 +203,16 @@ impl ClusterBootstrapTask {
                 (_, Some(refusal)) => ClusterBootstrapStep::Wait(refusal),
             };
             let reason = match plan {
-                ClusterBootstrapStep::Bootstrap(ids) => match self.bootstrap_cluster(&ids).await {
-                    Ok(()) => {
-                        return tracing::info!(members = ?local.founders, "bootstrapped a new cluster");
+                ClusterBootstrapStep::Bootstrap(ids) => {
+                    self.check_new_chain()?;
+                    match self.bootstrap_cluster(&ids).await {
+                        Ok(()) => {
+                            tracing::info!(members = ?local.founders, "bootstrapped a new cluster");
+                            break;
+                        }
+                        Err(error) => error.to_string(),
                     }
-                    Err(error) => error.to_string(),
-                },
+                }
                 ClusterBootstrapStep::Join(address) => {
                     match self.announcer.exchange_introductions(&address).await {
                         Ok(leader) => {
@@ -224,6 +234,17 @@ impl ClusterBootstrapTask {
             self.report_wait_reason(&logged_reason);
             sleep(BOOTSTRAP_POLL_INTERVAL).await;
         }
+        Ok(())
+    }
+
+    /// Checks the genesis, unless the new cluster continues a chain that began elsewhere.
+    fn check_new_chain(&self) -> Result<(), NewChainError> {
+        let store = &self.monitor.chain.store;
+        let is_continued = self.monitor.kind.has_upstream
+            || self.monitor.kind.mode == MemberMode::ReadOnly
+            || store.settings().logged_kind().has_followed()
+            || store.head().number > store.genesis().header.number;
+        if is_continued { Ok(()) } else { store.genesis().check_new_chain() }
     }
 
     async fn bootstrap_cluster(&self, ids: &BTreeSet<NodeId>) -> Result<(), MembershipChangeError> {

@@ -2,6 +2,7 @@
 
 use blockraft_membership::ClientActivityCounters;
 use blockraft_pipeline::ChainError;
+use blockraft_primitives::NewChainError;
 use blockraft_raft::RaftError;
 use blockraft_storage::StorageError;
 use std::path::PathBuf;
@@ -9,6 +10,9 @@ use std::path::PathBuf;
 /// The reason why a data directory cannot start as the configured member.
 #[derive(Debug, thiserror::Error)]
 pub enum MemberStartError {
+    /// This member was about to found a chain that would not obey its genesis.
+    #[error("{0}. To use a changed file, empty the data directories of all initial members")]
+    NewChain(NewChainError),
     /// The chain could not be opened, read or changed.
     #[error(transparent)]
     Chain(#[from] ChainError),

@@ -15,8 +15,8 @@ use blockraft_cluster::{
     health::{ClusterStatusTask, FoundingRecord, LeaderFitness, PeerMonitor},
     maintenance::{BlockMaintenanceTask, StateScrubTask, StateScrubThrottle, audit_blocks},
     membership::{
-        ChainAbandoned, ClusterBootstrapTask, LeaderDiscoveryTask, MembershipReconciler,
-        PeerAddressAnnouncer, SplitBrainDetector, is_cluster_built_chain,
+        ChainAbandoned, ClusterBootstrapTask, LeaderDiscoveryTask, MemberStartError,
+        MembershipReconciler, PeerAddressAnnouncer, SplitBrainDetector, is_cluster_built_chain,
     },
     settings::SettingsService,
     state_sync::{StateTransferTask, record_leaderships},
@@ -92,6 +92,7 @@ pub(super) struct TaskFailures {
     /// The description of damage on disk.
     pub(super) scrub: oneshot::Receiver<String>,
     pub(super) divergence: oneshot::Receiver<ChainAbandoned>,
+    pub(super) founding: oneshot::Receiver<MemberStartError>,
 }
 
 /// Spawns a member's tasks, and holds the inputs that they share.
@@ -130,6 +131,7 @@ impl NodeTaskHandles {
 
         launcher.start_audit();
         let (announcer, split_brain) = launcher.start_membership(consensus.restored.as_ref());
+        let founding = launcher.start_bootstrap(&announcer);
         let divergence_failure = launcher.start_divergence_detection(split_brain);
         let cluster = launcher.start_status();
         launcher.start_state_transfer(consensus, &cluster);
@@ -179,7 +181,10 @@ impl NodeTaskHandles {
             follow,
             settings,
         };
-        (Arc::new(handles), TaskFailures { scrub: scrub_failure, divergence: divergence_failure })
+        (
+            Arc::new(handles),
+            TaskFailures { scrub: scrub_failure, divergence: divergence_failure, founding },
+        )
     }
 
     /// Returns the service that executes test methods, if this is a development chain.
@@ -207,8 +212,33 @@ impl TaskLauncher<'_> {
         spawn_guarded(self.spawner, "leadership task", recording);
     }
 
-    /// Starts the tasks that bootstrap a cluster, reconcile its membership and find a lost leader.
-    /// Also returns the task that looks for a second cluster, which holds clients back from now on.
+    /// Starts the task that bootstraps or joins a cluster. The receiver gets its refusal to found a
+    /// chain.
+    fn start_bootstrap(
+        &self,
+        announcer: &Arc<PeerAddressAnnouncer>,
+    ) -> oneshot::Receiver<MemberStartError> {
+        let options = &self.config.raft;
+        let bootstrap = ClusterBootstrapTask {
+            monitor: self.monitor.clone(),
+            announcer: announcer.clone(),
+            peers: options.peers.iter().cloned().collect(),
+            may_bootstrap: options.bootstrap,
+            is_standalone: options.is_standalone || self.kind.mode == MemberMode::ReadOnly,
+        };
+
+        let (refused, refusal) = oneshot::channel();
+        spawn_guarded(self.spawner, "founding task", async move {
+            if let Err(error) = bootstrap.run().await {
+                // Without a receiver the node is stopping already.
+                let _ = refused.send(error);
+            }
+        });
+        refusal
+    }
+
+    /// Starts the tasks that reconcile the cluster's membership and find a lost leader. Also
+    /// returns the task that looks for a second cluster, which holds clients back from now on.
     fn start_membership(
         &self,
         restored: Option<&RestoredChainMarker>,
@@ -223,14 +253,6 @@ impl TaskLauncher<'_> {
             split_brain_sender,
         );
         let announcer = Arc::new(announcer);
-        let bootstrap = ClusterBootstrapTask {
-            monitor: self.monitor.clone(),
-            announcer: announcer.clone(),
-            peers: options.peers.iter().cloned().collect(),
-            may_bootstrap: options.bootstrap,
-            is_standalone: options.is_standalone || self.kind.mode == MemberMode::ReadOnly,
-        };
-        spawn_guarded(self.spawner, "founding task", bootstrap.run());
         let reconcile = MembershipReconciler::new(announcer.clone());
         spawn_guarded(self.spawner, "membership task", reconcile.run());
         let leader_discovery = LeaderDiscoveryTask {

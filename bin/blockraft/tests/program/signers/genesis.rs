@@ -4,9 +4,12 @@ use super::{
     cluster::send_and_confirm,
     generator::{PoaChain, run_json_command, sign_legacy_tx, test_signer},
 };
-use crate::cluster::harness::{CHAIN_ID, Devnet, parse_quantity, rpc_call};
+use crate::cluster::harness::{
+    CHAIN_ID, Devnet, blockraft_command, parse_quantity, reserve_ports, rpc_call,
+};
 use alloy_consensus::TxLegacy;
 use alloy_primitives::{Address, TxKind};
+use blockraft_test_support::NodeProcess;
 use serde_json::{Value, json};
 use std::{fs, path::Path};
 
@@ -55,7 +58,10 @@ async fn besu_genesis_files_keep_their_block_time_and_accept_zero_fee_transactio
 async fn empty_poa_blocks_pay_no_block_reward() {
     let dir = tempfile::tempdir().unwrap();
     let datadir = dir.path().join("net");
-    let config = json!({ "qbft": { "blockreward": "5", "miningbeneficiary": Address::ZERO } });
+    let config = json!({
+        "qbft": { "blockreward": "5", "miningbeneficiary": Address::ZERO },
+        "blockraft": { "ignoredKeys": ["qbft.blockreward"] },
+    });
     let genesis = PoaChain::new(config).write_genesis(&datadir);
     assert_eq!(mine_on_devnet(&datadir, &genesis, 100).await, ["0x0", "0x0"]);
     let store = blockraft_storage::Store::open(&datadir.join("node-1")).unwrap();
@@ -81,4 +87,77 @@ async fn directory_from_an_older_release_keeps_its_block_rewards() {
         mine_on_devnet(&datadir, &genesis, 2).await,
         ["0x1", &format!("{:#x}", 4 * 10_u64.pow(18))]
     );
+}
+
+/// Returns a folder whose `genesis.json` changes the block period at block 3.
+fn folder_with_transition() -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let transitions = json!({ "qbft": [{ "block": 3, "blockperiodseconds": 3 }] });
+    let chain = PoaChain::new(json!({ "qbft": {}, "transitions": transitions }));
+    chain.write_genesis(&dir.path().join("genesis"));
+    dir
+}
+
+fn spawn_in(folder: &Path, line: &str) -> NodeProcess {
+    let words: Vec<_> = line.split_whitespace().collect();
+    NodeProcess::spawn(blockraft_command(&words).current_dir(folder))
+}
+
+/// Returns the command of member `id` of `count` initial ones, whose ports begin at `port`.
+fn member_line(id: u16, count: u16, port: u16) -> String {
+    let addresses = |id: u16| [0, 1].map(|it| format!("127.0.0.1:{}", port + 2 * (id - 1) + it));
+    let members: Vec<_> =
+        (1..=count).map(|id| format!("{id}={}", addresses(id).join("/"))).collect();
+    let [raft, rpc] = addresses(id);
+    format!(
+        "node --genesis genesis.json --datadir data{id} --node-id {id} --raft-addr {raft} \
+         --rpc-addr {rpc} --members {}",
+        members.join(",")
+    )
+}
+
+#[track_caller]
+fn assert_refuses_transition(mut process: NodeProcess) {
+    assert_eq!(process.wait_for_exit().code(), Some(1));
+    let output = process.output();
+    assert!(output.contains("`transitions.blockperiodseconds` sets a block time"), "{output}");
+}
+
+#[test]
+fn no_command_founds_a_chain_that_would_ignore_a_transition() {
+    let dir = folder_with_transition();
+    let port = reserve_ports(4);
+    for line in [
+        member_line(1, 1, port).as_str(),
+        "init --genesis genesis.json --datadir data1",
+        "dev --port 0 --genesis genesis.json --datadir data1",
+        "devnet --port 0 --genesis genesis.json --datadir data1",
+        "anvil --port 0 --init genesis.json",
+        "cluster init --genesis genesis.json --dir data1 --clients ::/0 a=192.0.2.1",
+    ] {
+        assert_refuses_transition(spawn_in(dir.path(), line));
+        for stored in ["data1/genesis.json", "data1/node-1/genesis.json"] {
+            assert!(!dir.path().join(stored).exists(), "{line}");
+        }
+    }
+
+    let _second = spawn_in(dir.path(), &member_line(2, 2, port));
+    assert_refuses_transition(spawn_in(dir.path(), &member_line(1, 2, port)));
+}
+
+#[test]
+fn member_joins_an_existing_chain_with_a_file_that_could_not_found_it() {
+    let dir = folder_with_transition();
+    let port = reserve_ports(4);
+    let mut file: Value =
+        serde_json::from_slice(&fs::read(dir.path().join("genesis.json")).unwrap()).unwrap();
+    file["config"]["blockraft"] = json!({ "ignoredKeys": ["transitions"] });
+    fs::write(dir.path().join("accepted.json"), file.to_string()).unwrap();
+
+    let founder = member_line(1, 2, port).replace("genesis.json", "accepted.json");
+    let _founder = spawn_in(dir.path(), &founder);
+    let mut joiner = spawn_in(dir.path(), &member_line(2, 2, port));
+    let rpc = joiner.wait_for_rpc(port + 3);
+    let has_block = || rpc.try_call("eth_blockNumber", json!([])).is_ok_and(|it| it != "0x0");
+    joiner.wait_until(|_| has_block().then_some(())).unwrap();
 }

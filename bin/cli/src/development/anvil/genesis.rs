@@ -181,7 +181,9 @@ fn read_init_file(args: &AnvilArgs, path: &Path, built_in: Genesis) -> anyhow::R
         .ok()
         .context("invalid genesis file: `number` must be a block number")?
         .flatten();
-    let mut genesis = ClusterGenesis::from_file(&serde_json::to_vec(&file)?[..])?.to_genesis();
+    let parsed = ClusterGenesis::from_file(&serde_json::to_vec(&file)?[..])?;
+    init::check_new_chain(&parsed)?;
+    let mut genesis = parsed.to_genesis();
     genesis.number = number.map(|number| number.to());
     for (address, account) in built_in.alloc {
         genesis.alloc.entry(address).or_insert(account);
