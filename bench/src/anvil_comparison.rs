@@ -3,7 +3,6 @@
 
 use crate::{
     child_process::{blockraft_binary, create_scratch_dir},
-    cpu_cost_baselines::{self, MinimumTxCpuCosts},
     funded_accounts::{DEV_ACCOUNT_COUNT, DEV_MNEMONIC},
     genesis::CHAIN_ID,
     node_launcher::NodeLauncher,
@@ -30,10 +29,6 @@ const BLOCK_GAS_LIMIT: u64 = 1_000_000_000;
 /// Number of receipts that are read after a run. anvil would need minutes to return every receipt.
 const RECEIPT_SAMPLE_SIZE: usize = 200;
 
-/// Transactions per block when the minimum CPU cost of each transaction processing stage is
-/// measured. It is below one second of load, so that a block of any workload fits.
-const COST_FLOOR_TXS_PER_BLOCK: usize = 10_000;
-
 /// The columns of the text report.
 const REPORT_LAYOUT: TableLayout<'static> = TableLayout::FixedWidth(&[
     TableColumn::Left("workload", 20),
@@ -43,7 +38,6 @@ const REPORT_LAYOUT: TableLayout<'static> = TableLayout::FixedWidth(&[
     TableColumn::Right("ratio", 8),
     TableColumn::Right("CPU us/tx (min-max)", 24),
     TableColumn::Right("ratio", 8),
-    TableColumn::Right("floors", 8),
 ]);
 
 /// Options of `blockraft-bench compare-anvil`.
@@ -61,7 +55,7 @@ pub(crate) struct AnvilComparisonArgs {
 
 /// Options that select the programs to compare and the way to run them.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct ComparedProgramArgs {
+struct ComparedProgramArgs {
     /// Path of the anvil program (npm package `@foundry-rs/anvil`).
     #[arg(long, default_value = "anvil")]
     anvil: PathBuf,
@@ -128,37 +122,33 @@ impl fmt::Display for TxSendConcurrency {
 /// The results of all runs on BlockRaFT, anvil and Hardhat, grouped by workload file.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct AnvilComparisonReport {
-    pub(crate) files: Vec<WorkloadComparison>,
+struct AnvilComparisonReport {
+    files: Vec<WorkloadComparison>,
 }
 
 /// The benchmark runs of all compared programs for one workload file, connection count and batch
 /// size.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct WorkloadComparison {
-    pub(crate) file: PathBuf,
-    pub(crate) sending: TxSendConcurrency,
-    pub(crate) anvil: Vec<SendWorkloadReport>,
+struct WorkloadComparison {
+    file: PathBuf,
+    sending: TxSendConcurrency,
+    anvil: Vec<SendWorkloadReport>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) hardhat: Vec<SendWorkloadReport>,
-    pub(crate) blockraft: Vec<BenchRunsPerClusterSize>,
-    pub(crate) floors: MinimumTxCpuCosts,
+    hardhat: Vec<SendWorkloadReport>,
+    blockraft: Vec<BenchRunsPerClusterSize>,
 }
 
 /// The benchmark runs of BlockRaFT at one cluster size.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct BenchRunsPerClusterSize {
-    pub(crate) nodes: u16,
-    pub(crate) runs: Vec<SendWorkloadReport>,
+struct BenchRunsPerClusterSize {
+    nodes: u16,
+    runs: Vec<SendWorkloadReport>,
     /// Median rate of included transactions, divided by anvil's.
     included_ratio: f64,
     /// Median CPU time per transaction, summed over all nodes and divided by anvil's.
     cpu_ratio: f64,
-    /// Median CPU per transaction, divided by the sum of the minimum costs of all transaction
-    /// processing stages.
-    floors_ratio: f64,
 }
 
 /// Runs the comparison with anvil. Returns `false` if a run lost a transaction.
@@ -176,7 +166,7 @@ pub(crate) async fn run(
 
 /// Sends every workload file to every compared program. Data and logs are not deleted if a run lost
 /// a transaction.
-pub(crate) async fn measure_workload_files(
+async fn measure_workload_files(
     args: &ComparedProgramArgs,
     files: &[PathBuf],
     format: BenchOutputFormat,
@@ -239,7 +229,6 @@ async fn compare_on_workload(
             runs.push(report);
         }
     }
-    let floors = cpu_cost_baselines::measure_minimum_costs(workload, COST_FLOOR_TXS_PER_BLOCK)?;
     let anvil_rate = median(anvil.iter().map(included_txs_per_second));
     let anvil_cpu = median(anvil.iter().map(total_cpu_ms_per_tx));
     let blockraft =
@@ -247,7 +236,6 @@ async fn compare_on_workload(
             nodes: *nodes,
             included_ratio: median(runs.iter().map(included_txs_per_second)) / anvil_rate,
             cpu_ratio: median(runs.iter().map(total_cpu_ms_per_tx)) / anvil_cpu,
-            floors_ratio: median(runs.iter().map(total_cpu_ms_per_tx)) * 1e3 / floors.total_us(),
             runs,
         });
     let sending =
@@ -258,7 +246,6 @@ async fn compare_on_workload(
         blockraft: blockraft.collect(),
         anvil,
         hardhat,
-        floors,
     })
 }
 
@@ -352,7 +339,7 @@ async fn launch_and_send(
     Ok(report)
 }
 
-pub(crate) fn included_txs_per_second(report: &SendWorkloadReport) -> f64 {
+fn included_txs_per_second(report: &SendWorkloadReport) -> f64 {
     report.included_per_s
 }
 
@@ -362,7 +349,7 @@ pub(crate) fn total_cpu_ms_per_tx(report: &SendWorkloadReport) -> f64 {
 
 impl AnvilComparisonReport {
     /// Returns true if no run lost a transaction.
-    pub(crate) fn has_no_lost_transactions(&self) -> bool {
+    fn has_no_lost_transactions(&self) -> bool {
         self.files.iter().all(|file| {
             let blockraft_runs = file.blockraft.iter().flat_map(|cluster| &cluster.runs);
             blockraft_runs
@@ -376,12 +363,10 @@ impl AnvilComparisonReport {
 impl fmt::Display for AnvilComparisonReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", REPORT_LAYOUT.format_header())?;
-        for WorkloadComparison { file, sending, anvil, hardhat, blockraft, floors } in &self.files {
+        for WorkloadComparison { file, sending, anvil, hardhat, blockraft } in &self.files {
             let file = file.file_stem().unwrap_or_default().to_string_lossy();
             let sending = sending.to_string();
-            for BenchRunsPerClusterSize { nodes, runs, included_ratio, cpu_ratio, floors_ratio } in
-                blockraft
-            {
+            for BenchRunsPerClusterSize { nodes, runs, included_ratio, cpu_ratio } in blockraft {
                 let name = if *nodes == 1 { "dev".to_owned() } else { format!("{nodes} nodes") };
                 let line = REPORT_LAYOUT.format_row(&[
                     &file,
@@ -391,7 +376,6 @@ impl fmt::Display for AnvilComparisonReport {
                     &format!("{included_ratio:.2}x"),
                     &format_spread(runs, total_cpu_ms_per_tx, 1e3),
                     &format!("{cpu_ratio:.2}x"),
-                    &format!("{floors_ratio:.2}x"),
                 ]);
                 write!(f, "\n{line}")?;
             }
@@ -406,7 +390,6 @@ impl fmt::Display for AnvilComparisonReport {
                     )?;
                 }
             }
-            write!(f, "\n{floors}")?;
         }
         Ok(())
     }

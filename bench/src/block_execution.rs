@@ -16,7 +16,7 @@ use crate::stdout::BenchOutputFormat;
 #[cfg(target_os = "linux")]
 use anyhow::Context;
 use clap::{Args, ValueEnum};
-pub(crate) use report::ExecutionBenchReport;
+use report::ExecutionBenchReport;
 use std::path::PathBuf;
 
 /// `blockraft-bench engine`
@@ -68,15 +68,6 @@ fn disable_transparent_huge_pages() -> anyhow::Result<()> {
     #[cfg(target_os = "linux")]
     nix::sys::prctl::set_thp_disable(true).context("cannot disable transparent huge pages")?;
     Ok(())
-}
-
-/// Measures the execution of synthetic blocks on one thread and on two.
-pub(crate) fn measure_synthetic_blocks(repeats: usize) -> anyhow::Result<ExecutionBenchReport> {
-    disable_transparent_huge_pages()?;
-    let mut report = ExecutionBenchReport::default();
-    synthetic_blocks::measure_read_write_tracking(repeats, &mut report)?;
-    synthetic_blocks::measure_two_threads(repeats, &mut report)?;
-    Ok(report)
 }
 
 /// Runs the execution engine benchmark and prints its report. Returns `false` if a row misses its

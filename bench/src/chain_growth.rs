@@ -64,7 +64,7 @@ pub(crate) struct ChainAgeBenchArgs {
     #[arg(long, default_value_t = 200_000, default_value_if("short", "true", "10000"), value_parser = clap::value_parser!(u64).range(KEYS_CHANGED_SINCE_PROOF..))]
     count: u64,
     /// Number of load tests and proofs on each chain. The median is reported.
-    #[arg(long, alias = "turns", default_value_t = 3, default_value_if("short", "true", "1"), value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 3, default_value_if("short", "true", "1"), value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
     /// Number of empty blocks used to measure their size on disk.
     #[arg(long, default_value_t = 50_000, default_value_if("short", "true", "8000"), value_parser = clap::value_parser!(u64).range(1_000..))]

@@ -167,10 +167,8 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     scenario.format.print_progress(format_args!("{features}"));
     let (mut injector, upstream) = start_cluster(args, scenario, features.clone()).await?;
     let can_lose_power = injector.disks.as_ref().is_some_and(MemberFileSystems::can_lose_power);
-    // A leader of an earlier release may never end the pause of a dead load.
-    let has_loads = features.has_reverts && !args.stay_mixed;
     let omissions = [
-        (!has_loads, "loads of saved states: they need a seed with reverts, and no --stay-mixed"),
+        (!features.has_reverts, "loads of saved states: they need a seed with reverts"),
         (
             !can_lose_power,
             "power cuts: they need --power-cuts, root, python3, mkfs.ext4 and a loop device for each member",
@@ -207,7 +205,6 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     let plan = if can_lose_power { plan.with_power_cuts() } else { plan };
     let plan = if args.stay_mixed { plan.with_mixed_releases() } else { plan };
     let members = injector.cluster.endpoints();
-    injector.address.begin(&injector.older_release_conditions(1..=args.nodes.into()));
     let clients = AddressClients::start(&injector.address, &members, &features).await?;
     let (faults, last_fault) = run_fault_plan(
         &mut injector,
@@ -223,7 +220,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
         + data_loss_scenarios::wait_until_cluster_settles(&mut injector).await?;
 
     // A discovered archive would be the primary, and share its requests with no voter.
-    let must_divide = features.divides_requests() && !args.stay_mixed;
+    let must_divide = features.divides_requests();
     if must_divide && injector.address.discovers {
         injector.address.inject_fault(AddressFault::ForwarderRestart).await?;
     }
@@ -286,7 +283,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     let nonces = nonce_check::check_nonce_sequences(&endpoints, height).await?;
     let archive_has_block_one = has_block_one(endpoints[0].clone()).await;
     // Loads come last, because subscriptions do not report their blocks.
-    if has_loads {
+    if features.has_reverts {
         liveness.check_loads(&mut injector, scenario.format).await?;
     }
 
@@ -542,9 +539,6 @@ async fn run_fault_plan(
             .ensure_running()
             .and(block)
             .with_context(|| format!("the cluster did not recover from this fault: {step}"))?;
-        if !plan.is_mixed() {
-            injector.address.end(&[RunCondition::MixedReleases]);
-        }
 
         report.record_step(&step, step_ended_at.elapsed());
         fault_count += step.faults.len() + usize::from(step.address_fault.is_some());

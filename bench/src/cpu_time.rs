@@ -1,12 +1,8 @@
 //! CPU time of processes.
 
 use anyhow::Context;
-use nix::time::ClockId;
-
-/// The clock of this process's CPU time. The nix crate defines a constant for it only on some
-/// systems.
-pub(crate) const PROCESS_CPU_CLOCK: ClockId =
-    ClockId::from_raw(nix::libc::CLOCK_PROCESS_CPUTIME_ID);
+use nix::time::{ClockId, clock_gettime};
+use procfs_core::{FromRead, process::Stat};
 
 /// Milliseconds in a clock tick of `/proc/PID/stat`: `sysconf(_SC_CLK_TCK)` is 100 on every Linux.
 const PROC_STAT_TICK_MS: u64 = 10;
@@ -17,10 +13,8 @@ pub(crate) fn process_cpu_ms(pid: u32) -> anyhow::Result<u64> {
     if !cfg!(target_os = "linux") {
         return cpu_ms_from_ps(pid);
     }
-    let path = format!("/proc/{pid}/stat");
-    let stat = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
-    parse_proc_stat_cpu_ms(&stat)
-        .with_context(|| format!("{path} does not have the format described in proc(5)"))
+    let stat = Stat::from_file(format!("/proc/{pid}/stat"))?;
+    Ok((stat.utime + stat.stime) * PROC_STAT_TICK_MS)
 }
 
 /// Returns the CPU time of a process in milliseconds, without the 10 ms granularity of
@@ -29,7 +23,8 @@ pub(crate) fn precise_cpu_ms(pid: u32) -> Option<f64> {
     #[cfg(all(target_os = "linux", not(portable)))]
     let clock = ClockId::pid_cpu_clock_id(nix::unistd::Pid::from_raw(pid as i32)).ok();
     #[cfg(any(not(target_os = "linux"), portable))]
-    let clock = if pid == std::process::id() { Some(PROCESS_CPU_CLOCK) } else { None };
+    let clock = (pid == std::process::id())
+        .then_some(ClockId::from_raw(nix::libc::CLOCK_PROCESS_CPUTIME_ID));
     let time = clock?.now().ok()?;
     Some(time.tv_sec() as f64 * 1e3 + time.tv_nsec() as f64 / 1e6)
 }
@@ -43,13 +38,17 @@ pub(crate) fn read_cpu_times_ms(pids: &[u32]) -> anyhow::Result<Vec<f64>> {
     pids.iter().map(read).collect()
 }
 
-/// Parses the CPU time from the text of `/proc/PID/stat`. The command name in field 2 may contain
-/// spaces and brackets, so fields are counted from its last bracket.
-fn parse_proc_stat_cpu_ms(stat: &str) -> Option<u64> {
-    let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
-    let user_ticks: u64 = fields.nth(11)?.parse().ok()?;
-    let system_ticks: u64 = fields.next()?.parse().ok()?;
-    Some((user_ticks + system_ticks) * PROC_STAT_TICK_MS)
+/// Returns the current reading of a clock, in seconds.
+pub(crate) fn clock_seconds(clock: ClockId) -> f64 {
+    let time = clock_gettime(clock).expect("the clock exists");
+    time.tv_sec() as f64 + time.tv_nsec() as f64 / 1e9
+}
+
+/// Calls `run`, and returns the seconds that it took on `clock`, and its result.
+pub(crate) fn measure_seconds<T>(clock: ClockId, run: impl FnOnce() -> T) -> (f64, T) {
+    let start = clock_seconds(clock);
+    let result = run();
+    (clock_seconds(clock) - start, result)
 }
 
 /// Queries `ps` for the CPU time of a process, on systems without `/proc`.
@@ -72,13 +71,6 @@ fn parse_ps_time(text: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn cpu_time_sums_user_and_system_ticks() {
-        let stat = "42 (a ) b) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 9 9 20 0 1 0 100 1 1";
-        assert_eq!(parse_proc_stat_cpu_ms(stat), Some(3_000));
-        assert_eq!(parse_proc_stat_cpu_ms("garbage"), None);
-    }
 
     #[test]
     fn measured_process_cpu_time_matches_its_cpu_clock() {

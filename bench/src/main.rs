@@ -7,15 +7,12 @@
 
 mod anvil_comparison;
 mod block_execution;
-mod block_import;
 mod chain_agreement;
 mod chain_growth;
 mod chaos;
 mod child_process;
 mod cluster_harness;
 mod cluster_scaling;
-mod comparison_report;
-mod cpu_cost_baselines;
 mod cpu_time;
 mod failover;
 mod funded_accounts;
@@ -28,13 +25,11 @@ mod paper_experiments;
 mod performance_targets;
 mod predeploys;
 mod proxy_latency;
-mod replica_catch_up;
 mod rpc;
 mod rpc_reads;
 mod sender_recovery;
 mod soak;
 mod speed_comparison;
-mod state_storage;
 mod stats;
 mod stdout;
 mod steady_load;
@@ -83,10 +78,6 @@ enum BenchCommand {
     /// Inject crashes, partitions, disk faults and clock jumps under load, and check the cluster's
     /// guarantees.
     Chaos(chaos::ChaosArgs),
-    /// Measure how much data an archive replica downloads after it has missed blocks.
-    CatchUp(replica_catch_up::ReplicaCatchUpBenchArgs),
-    /// Measure the minimum CPU time of each stage of processing a transaction.
-    Floors(cpu_cost_baselines::MinimumCostBenchArgs),
     /// Compare the throughput of cluster sizes, with the same CPU quota for every node.
     Scale(cluster_scaling::ClusterScalingBenchArgs),
     /// Measure the payments a second, latency and stale reads of many independent wallets.
@@ -106,20 +97,12 @@ enum BenchCommand {
     Soak(soak::SoakArgs),
     /// Measure how performance changes when a chain has ten times as much history or state.
     Age(chain_growth::ChainAgeBenchArgs),
-    /// Measure the cost of the state trie, of writing state and blocks to disk, and of historical
-    /// reads.
-    State(state_storage::StateMaintenanceBenchArgs),
     /// Compare the block execution engine with a serial loop over revm.
     Engine(block_execution::ExecutionBenchArgs),
     /// Compare batched sender recovery with libsecp256k1.
     Recovery(sender_recovery::SenderRecoveryBenchArgs),
-    /// Compare the import of chain files with serial execution of the same blocks.
-    Import(block_import::BlockImportBenchArgs),
     /// Send the same workload to BlockRaFT and to anvil in alternating runs, and compare them.
     CompareAnvil(anvil_comparison::AnvilComparisonArgs),
-    /// Compare BlockRaFT with anvil, Hardhat's node and a serial loop over revm, and write an HTML
-    /// report.
-    Report(comparison_report::ComparisonReportArgs),
     /// Run the experiments of the BlockRaFT paper, and write an HTML report and CSV files.
     Paper(paper_experiments::PaperExperimentsArgs),
 }
@@ -127,17 +110,7 @@ enum BenchCommand {
 impl BenchCommand {
     /// Returns whether the command times code that is compiled into this program.
     fn measures_own_process(&self) -> bool {
-        matches!(
-            self,
-            Self::Floors(_)
-                | Self::State(_)
-                | Self::Engine(_)
-                | Self::Recovery(_)
-                | Self::Import(_)
-                | Self::CompareAnvil(_)
-                | Self::Report(_)
-                | Self::Paper(_)
-        )
+        matches!(self, Self::Engine(_) | Self::Recovery(_) | Self::Paper(_))
     }
 }
 
@@ -166,8 +139,6 @@ fn run(cli: &BenchCli) -> anyhow::Result<bool> {
         BenchCommand::Failover(args) => block_on(failover::run(args, cli.output)),
         BenchCommand::Address(args) => block_on(proxy_latency::run(args, cli.output)),
         BenchCommand::Chaos(args) => block_on(chaos::run(args, cli.output)),
-        BenchCommand::CatchUp(args) => block_on(replica_catch_up::run(args, cli.output)),
-        BenchCommand::Floors(args) => cpu_cost_baselines::run(args, cli.output).map(|()| true),
         BenchCommand::Scale(args) => block_on(cluster_scaling::run(args, cli.output)),
         BenchCommand::Wallets(args) => block_on(wallet_traffic::run(args, cli.output)),
         BenchCommand::Speed(args) => block_on(speed_comparison::run(args, cli.output)),
@@ -178,12 +149,9 @@ fn run(cli: &BenchCli) -> anyhow::Result<bool> {
         BenchCommand::Straggler(args) => block_on(straggler::run(args, cli.output)),
         BenchCommand::Soak(args) => block_on(soak::run(args, cli.output)),
         BenchCommand::Age(args) => block_on(chain_growth::run(args, cli.output)),
-        BenchCommand::State(args) => state_storage::run(args, cli.output),
         BenchCommand::Engine(args) => block_execution::run(args, cli.output),
         BenchCommand::Recovery(args) => sender_recovery::run(args, cli.output),
-        BenchCommand::Import(args) => block_import::run(args, cli.output),
         BenchCommand::CompareAnvil(args) => block_on(anvil_comparison::run(args, cli.output)),
-        BenchCommand::Report(args) => block_on(comparison_report::run(args, cli.output)),
         BenchCommand::Paper(args) => {
             block_on(paper_experiments::run(args, cli.output)).map(|()| true)
         }

@@ -24,7 +24,6 @@ mod system_under_test;
 use crate::{
     child_process::{blockraft_binary, program_version},
     cluster_harness::cgroup::{CPU_QUOTA_PERIOD_US, CgroupTree},
-    comparison_report::describe_machine,
     http_client::HttpEndpoint,
     stdout::BenchOutputFormat,
     workload_generator::{
@@ -101,7 +100,7 @@ pub(crate) struct PaperExperimentsArgs {
     #[arg(long, value_parser = value_parser!(u32).range(20..=40_000))]
     transactions: Option<u32>,
     /// Number of measured blocks per data point. The default is 3, or 5 with `--thorough`.
-    #[arg(long, alias = "turns", value_parser = value_parser!(u32).range(1..=1_000))]
+    #[arg(long, value_parser = value_parser!(u32).range(1..=1_000))]
     repeats: Option<u32>,
     /// Contracts to call. The default is wallet, or both with `--thorough`.
     #[arg(long, value_enum, value_delimiter = ',')]
@@ -198,7 +197,7 @@ pub(crate) async fn run(
     }
     let arguments: Vec<_> = std::env::args().skip(1).collect();
     let data = PaperResults {
-        machine: describe_machine(),
+        machine: results_page::describe_machine(),
         version,
         hosts_version: hosts.map(|hosts| hosts.client_version),
         command: format!("blockraft-bench {}", arguments.join(" ")),

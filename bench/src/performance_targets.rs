@@ -33,7 +33,7 @@ impl fmt::Display for MeasurementBound {
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct BenchmarkThresholds {
     /// The required bound, if any.
-    pub(crate) must: Option<MeasurementBound>,
+    must: Option<MeasurementBound>,
     /// The target bound, which is desirable but not required.
     reach: Option<MeasurementBound>,
 }

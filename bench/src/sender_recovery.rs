@@ -2,9 +2,10 @@
 //! one signature at a time. Both are measured in the same run.
 
 use crate::{
-    performance_targets::{NO_BOUNDS, lower_bounds},
-    state_storage::{BenchThresholdReport, min_thread_cpu_seconds},
+    cpu_time::measure_seconds,
+    performance_targets::{BenchmarkThresholds, NO_BOUNDS, lower_bounds},
     stdout::BenchOutputFormat,
+    text_table::TableLayout,
 };
 use alloy_primitives::{B256, keccak256};
 use alloy_signer::SignerSync;
@@ -12,7 +13,9 @@ use alloy_signer_local::PrivateKeySigner;
 use anyhow::ensure;
 use blockraft_ecrecover::{SignatureRecoverer, SignedHash};
 use clap::Args;
-use std::hint::black_box;
+use nix::time::ClockId;
+use serde::Serialize;
+use std::{fmt, hint::black_box};
 
 /// The numbers of signatures per batch for which sender recovery is measured. The flag says whether
 /// the speedup must meet a bound.
@@ -25,6 +28,64 @@ pub(crate) struct SenderRecoveryBenchArgs {
     /// Number of repetitions. The fastest one is reported.
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
+}
+
+/// A report row: one measured value, its bounds, and whether it meets the required one.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct BenchThresholdRow {
+    /// Name of the measurement.
+    what: String,
+    /// The measured value, which is a ratio or a size.
+    value: f64,
+    /// Unit of the value.
+    unit: &'static str,
+    /// The raw measurements from which the row's value was derived, as text.
+    detail: String,
+    #[serde(flatten)]
+    bounds: BenchmarkThresholds,
+    /// Whether the value meets the required bound.
+    holds: bool,
+}
+
+/// A table of measured values that are checked against bounds.
+#[derive(Debug, Default, Serialize)]
+struct BenchThresholdReport {
+    rows: Vec<BenchThresholdRow>,
+}
+
+impl BenchThresholdReport {
+    fn add(
+        &mut self,
+        what: impl Into<String>,
+        value: f64,
+        unit: &'static str,
+        detail: impl Into<String>,
+        bounds: BenchmarkThresholds,
+    ) {
+        let holds = bounds.are_met_by(value);
+        let what = what.into();
+        let detail = detail.into();
+        self.rows.push(BenchThresholdRow { what, value, unit, detail, bounds, holds });
+    }
+
+    /// Returns whether every row meets its required bound.
+    fn meets_required_bounds(&self) -> bool {
+        self.rows.iter().all(|row| row.holds)
+    }
+}
+
+impl fmt::Display for BenchThresholdReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let table = TableLayout::Markdown(&["what", "got", "must", "reach for", "holds"]);
+        writeln!(f, "{}", table.format_header())?;
+        for BenchThresholdRow { what, value, unit, detail, bounds, .. } in &self.rows {
+            let [must, reach, holds] = bounds.table_cells(*value, unit);
+            let measured = format!("{value:.2}{unit} ({detail})");
+            writeln!(f, "{}", table.format_row(&[what, &measured, &must, &reach, &holds]))?;
+        }
+        Ok(())
+    }
 }
 
 /// Runs the sender recovery benchmark and prints its report. Returns `false` if a row misses its
@@ -43,13 +104,14 @@ pub(crate) fn run(
     let mut batched = [f64::MAX; SIGNATURE_BATCH_SIZES.len()];
     for _ in 0..args.repeats {
         // Alternate the two, so that a busy machine slows both equally.
-        let seconds = min_thread_cpu_seconds(1, || {
+        let (seconds, ()) = measure_seconds(ClockId::CLOCK_THREAD_CPUTIME_ID, || {
             signed[..64].iter().for_each(|one| _ = black_box(one.recover_key()))
         });
         one_by_one = one_by_one.min(seconds / 64.0);
         for ((len, _), best) in SIGNATURE_BATCH_SIZES.into_iter().zip(&mut batched) {
-            let seconds =
-                min_thread_cpu_seconds(1, || _ = black_box(recoverer.recover_keys(&signed[..len])));
+            let (seconds, ()) = measure_seconds(ClockId::CLOCK_THREAD_CPUTIME_ID, || {
+                _ = black_box(recoverer.recover_keys(&signed[..len]))
+            });
             *best = best.min(seconds / len as f64);
         }
     }

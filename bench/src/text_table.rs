@@ -57,6 +57,15 @@ impl TableColumn {
     }
 }
 
+/// Formats a number with about three significant digits. The integer part is never shortened.
+pub(crate) fn format_three_digits(value: f64) -> String {
+    match value {
+        value if value >= 100.0 => format!("{value:.0}"),
+        value if value >= 10.0 => format!("{value:.1}"),
+        value => format!("{value:.2}"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,8 +6,8 @@ use super::{
     report::ExecutionBenchReport,
 };
 use crate::{
+    cpu_time::clock_seconds,
     performance_targets::{lower_bounds, upper_bounds},
-    state_storage::clock_seconds,
     stats::SampleSpread,
 };
 use anyhow::{Context, ensure};

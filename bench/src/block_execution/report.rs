@@ -9,15 +9,15 @@ use std::fmt;
 /// One measurement in the engine benchmark's report.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct ExecutionBenchReportRow {
+struct ExecutionBenchReportRow {
     /// Name of the measurement.
-    pub(crate) what: String,
+    what: String,
     /// The representative value and the range of the measurement over all repetitions.
-    pub(crate) spread: SampleSpread,
+    spread: SampleSpread,
     /// Unit of the values.
-    pub(crate) unit: &'static str,
+    unit: &'static str,
     /// The raw measurements from which the row's value was derived, as text.
-    pub(crate) detail: String,
+    detail: String,
     #[serde(flatten)]
     bounds: BenchmarkThresholds,
     /// Whether the value meets the required bound.
@@ -43,13 +43,6 @@ impl ExecutionBenchReport {
         let what = what.into();
         let detail = detail.into();
         self.rows.push(ExecutionBenchReportRow { what, spread, unit, detail, bounds, holds });
-    }
-
-    /// Returns the rows that have a required bound.
-    pub(crate) fn rows_with_required_bound(
-        &self,
-    ) -> impl Iterator<Item = &ExecutionBenchReportRow> {
-        self.rows.iter().filter(|row| row.bounds.must.is_some())
     }
 
     /// Returns whether every row meets its required bound.

@@ -5,8 +5,8 @@ use super::{
     report::ExecutionBenchReport,
 };
 use crate::{
+    cpu_time::{clock_seconds, measure_seconds},
     performance_targets::{NO_BOUNDS, lower_bounds, upper_bounds},
-    state_storage::{clock_seconds, measure_seconds},
     stats::SampleSpread,
 };
 use alloy_eips::eip7002::WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS;

@@ -10,10 +10,13 @@ use crate::{
     workload_sender::{self, SendWorkloadOptions},
 };
 use anyhow::{Context, ensure};
+use procfs_core::{
+    FromRead,
+    process::{Io, Status},
+};
 use serde_json::Value;
 use std::{
     collections::BTreeSet,
-    fs,
     path::{Path, PathBuf},
     process::Command,
     time::{Duration, Instant},
@@ -98,7 +101,7 @@ impl LaunchedNode {
         let resource_usage = || {
             anyhow::Ok((
                 crate::cpu_time::process_cpu_ms(pid)?,
-                read_proc_field(pid, "io", "wchar:")?,
+                Io::from_file(format!("/proc/{pid}/io"))?.wchar,
             ))
         };
         let options = SendWorkloadOptions {
@@ -150,7 +153,8 @@ impl LaunchedNode {
 
     /// Returns the node's resident memory without memory-mapped files, in MiB.
     pub(super) fn memory_mib(&self) -> anyhow::Result<f64> {
-        Ok(read_proc_field(self.process.pid(), "status", "RssAnon:")? as f64 / 1024.0)
+        let status = Status::from_file(format!("/proc/{}/status", self.process.pid()))?;
+        Ok(status.rssanon.context("the kernel does not report RssAnon")? as f64 / 1024.0)
     }
 }
 
@@ -162,15 +166,4 @@ fn list_file_sizes(folder: &Path) -> anyhow::Result<BTreeSet<(PathBuf, u64)>> {
         all.insert((path, bytes));
     }
     Ok(all)
-}
-
-/// Reads a number from a file of `/proc/PID`.
-fn read_proc_field(pid: u32, file: &str, name: &str) -> anyhow::Result<u64> {
-    let path = Path::new("/proc").join(pid.to_string()).join(file);
-    let text =
-        fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    let value = text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
-    Ok(value
-        .with_context(|| format!("{} does not contain the field {name}", path.display()))?
-        .parse()?)
 }

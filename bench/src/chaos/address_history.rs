@@ -323,9 +323,9 @@ pub(super) mod tests {
         for (outcomes, count, condition, expected) in [
             (vec![paid, Unknown, Refused], 1, Healthy, [0, 0, 0, 0, 0]),
             (vec![paid, Unknown, Refused], 2, Healthy, [0, 0, 0, 0, 0]),
-            (vec![paid, Unknown, Refused], 3, MixedReleases, [0, 0, 0, 1, 0]),
-            (vec![missing], 0, MixedReleases, [1, 0, 0, 0, 0]),
-            (vec![paid, paid], 1, MixedReleases, [0, 1, 0, 0, 0]),
+            (vec![paid, Unknown, Refused], 3, Unreachable, [0, 0, 0, 1, 0]),
+            (vec![missing], 0, Unreachable, [1, 0, 0, 0, 0]),
+            (vec![paid, paid], 1, Unreachable, [0, 1, 0, 0, 0]),
             (vec![paid, paid, missing], 1, Undoable, [0, 0, 0, 0, 2]),
             (vec![Unknown], 2, Undoable, [0, 0, 1, 0, 0]),
             (vec![Refused], 1, Undoable, [0, 0, 0, 1, 0]),
@@ -347,7 +347,7 @@ pub(super) mod tests {
         for (method, seconds, condition, expected) in [
             ("eth_blockNumber", 5..6, Healthy, [1, 0, 0]),
             ("eth_blockNumber", 9..11, Healthy, [0, 1, 0]),
-            ("eth_blockNumber", 0..25, MixedReleases, [0, 1, 1]),
+            ("eth_blockNumber", 0..25, Unreachable, [0, 1, 1]),
             ("eth_blockNumber", 0..25, ForwarderPaused, [0, 1, 0]),
             ("eth_sendTransaction", 0..25, Healthy, [0, 0, 0]),
             ("eth_sendTransaction", 0..46, Healthy, [0, 0, 1]),

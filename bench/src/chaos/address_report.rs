@@ -19,10 +19,8 @@ pub(crate) enum Exemption {
     FailedUnderOverload,
     StaleAfterRestart,
     StaleAfterUndo,
-    StaleAfterOlderRefusal,
     PrunedReceipt,
     PrunedDuringFailover,
-    PrunedWithOlderRelease,
     UndonePayment,
     UndoneEvent,
     RepeatedAfterRestart,
@@ -32,12 +30,11 @@ pub(crate) enum Exemption {
     EndedWithoutUnwind,
     EndedByRetention,
     EndedWithoutMember,
-    EndedByOlderRelease,
 }
 
 impl Exemption {
     /// Every exemption, with its text in the report.
-    pub(crate) const DESCRIPTIONS: [(Self, &str); 18] = [
+    pub(crate) const DESCRIPTIONS: [(Self, &str); 15] = [
         (Self::FailedDuringFault, "reads that failed during faults"),
         (
             Self::FailedUnderOverload,
@@ -45,13 +42,8 @@ impl Exemption {
         ),
         (Self::StaleAfterRestart, "reads behind a response of an earlier run of the forwarder"),
         (Self::StaleAfterUndo, "reads behind a response that a revert or a rollback undid"),
-        (Self::StaleAfterOlderRefusal, "reads behind a refusal while releases were mixed"),
         (Self::PrunedReceipt, "pruned receipts that no ready member of the forwarder retained"),
         (Self::PrunedDuringFailover, "pruned receipts while a fault changed the primary"),
-        (
-            Self::PrunedWithOlderRelease,
-            "pruned receipts while an earlier release hid its retention",
-        ),
         (Self::UndonePayment, "acknowledged calls that a revert or a rollback undid"),
         (Self::UndoneEvent, "events of blocks that a revert or a rollback undid"),
         (Self::RepeatedAfterRestart, "events that a filter repeated after the forwarder's restart"),
@@ -64,7 +56,6 @@ impl Exemption {
         (Self::EndedWithoutUnwind, "subscriptions at a member that lacked the blocks of a revert"),
         (Self::EndedByRetention, "streams whose missed events were no longer kept"),
         (Self::EndedWithoutMember, "subscriptions that found no member for 10 s"),
-        (Self::EndedByOlderRelease, "lost filters that an earlier release could not install again"),
     ];
 }
 

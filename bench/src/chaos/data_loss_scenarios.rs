@@ -303,10 +303,7 @@ impl<'a> DataLossScenarios<'a> {
         self.injector.cluster.stop_member(id).await?;
         replace_dir_contents(&self.injector.pre_upgrade_datadir(id), &self.injector.datadir(id))?;
         self.injector.cluster.set_binary(id, old_binary);
-        let conditions = self.injector.older_release_conditions([id]);
-        self.injector.address.begin(&conditions);
         self.observe_with_faulty_member(id).await?;
-        self.injector.address.end(&conditions);
 
         let FaultInjector { cluster, binary, wiped_members, .. } = &mut *self.injector;
         cluster.set_binary(id, binary);

@@ -10,7 +10,6 @@ use super::{
     feature_selection::ChaosClusterFeatures,
     flush_delays::FlushDelayInjector,
     network_proxies::{NetworkConditions, NetworkFaultProxies},
-    timeline::RunCondition,
 };
 use crate::{
     child_process::ChildProcess, cluster_harness::CLUSTER_SETTLE_TIMEOUT,
@@ -101,19 +100,6 @@ impl FaultInjector {
         Ok(())
     }
 
-    /// Returns the conditions that hold while these members run the older program.
-    pub(crate) fn older_release_conditions(
-        &self,
-        ids: impl IntoIterator<Item = u64>,
-    ) -> Vec<RunCondition> {
-        if self.old_binary.is_none() {
-            return Vec::new();
-        }
-        let mut conditions = vec![RunCondition::MixedReleases];
-        conditions.extend(ids.into_iter().map(RunCondition::OlderRelease));
-        conditions
-    }
-
     /// Deletes the retired databases of archive members, as an operator would. These are replaced
     /// databases that a member keeps to preserve its history. Otherwise these members would reach
     /// the limit of retired databases and never become ready.
@@ -172,7 +158,6 @@ impl FaultInjector {
             InjectedFault::Upgrade(id) => {
                 self.cluster.stop_member(*id).await?;
                 replace_dir_contents(&self.datadir(*id), &self.pre_upgrade_datadir(*id))?;
-                self.address.end(&[RunCondition::OlderRelease(*id)]);
                 self.cluster.set_binary(*id, &self.binary);
                 self.cluster.start_member(*id)
             }

@@ -199,7 +199,7 @@ impl FaultPlan {
     }
 
     /// Returns whether any member still runs the older program after the steps generated so far.
-    pub(crate) fn is_mixed(&self) -> bool {
+    fn is_mixed(&self) -> bool {
         self.stays_mixed || self.is_upgrading()
     }
 

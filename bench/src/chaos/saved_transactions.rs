@@ -77,11 +77,70 @@ async fn wait_for_retired_generations(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state_storage::synthetic_chain::SyntheticChainStore;
+    use alloy_consensus::{Header, Sealable, Sealed};
     use alloy_eips::Encodable2718;
-    use blockraft_primitives::{Receipt, StateDiff};
-    use blockraft_storage::{SegmentSealPolicy, StoreOptions};
+    use blockraft_primitives::{
+        AppliedLogPosition, ClusterGenesis, CommittedBlock, RaftLogPosition, Receipt, SealedBlock,
+        StateDiff, Transaction,
+    };
+    use blockraft_storage::{
+        NodeIdentity, SegmentSealPolicy, StateMachineUpdate, StoreOptions, init_datadir,
+    };
     use blockraft_test_support::unsigned_value_transfer;
+    use std::sync::Arc;
+
+    /// A store to which a test appends blocks, without computing roots.
+    struct SyntheticChainStore {
+        store: Store,
+        head: Sealed<Header>,
+    }
+
+    impl SyntheticChainStore {
+        /// Creates an empty chain that retains all of its history.
+        fn new(datadir: &Path) -> anyhow::Result<Self> {
+            let options =
+                StoreOptions { state_history_blocks: u64::MAX, ..StoreOptions::default() };
+            Self::with_options(datadir, options)
+        }
+
+        fn with_options(datadir: &Path, options: StoreOptions) -> anyhow::Result<Self> {
+            let json = r#"{"config": {"chainId": 1337, "blockraft": {"shards": 4}},
+            "difficulty": "0x0", "gasLimit": "0x1c9c380", "alloc": {}}"#;
+            let genesis = ClusterGenesis::from_json(json)?;
+            init_datadir(
+                datadir,
+                &genesis,
+                &NodeIdentity { cluster_id: genesis.hash(), node_id: 1 },
+            )?;
+            let store = Store::open_with_options(datadir, options)?;
+            let head = store.head();
+            Ok(Self { store, head })
+        }
+
+        /// Appends a block to the store, without persisting it.
+        fn apply_block(&mut self, transactions: Vec<Transaction>, receipts: Vec<Receipt>) {
+            let number = self.head.number + 1;
+            let header = Header { number, parent_hash: self.head.hash(), ..Header::default() };
+            let block = SealedBlock {
+                header: header.seal_slow(),
+                transactions,
+                receipts,
+                ommers: Vec::new(),
+                withdrawals: None,
+            };
+            self.head = block.header.clone();
+            let position = Some(RaftLogPosition { term: 1, leader: 1, index: number });
+            let applied = AppliedLogPosition { position, ..Default::default() };
+            self.store.apply(StateMachineUpdate {
+                block: Some(CommittedBlock {
+                    block: Arc::new(block),
+                    diff: Arc::new(StateDiff::default()),
+                    access_list: None,
+                }),
+                ..StateMachineUpdate::applied_position_only(applied)
+            });
+        }
+    }
 
     #[tokio::test]
     async fn retired_blocks_count_as_saved_only_after_a_state_transfer() {
@@ -90,7 +149,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut chain = SyntheticChainStore::new(dir.path()).unwrap();
         let transactions = vec![in_retired_block.clone()];
-        chain.apply_block(StateDiff::default(), transactions, vec![Receipt::default()]);
+        chain.apply_block(transactions, vec![Receipt::default()]);
         chain.store.persist().unwrap();
         let line = hex::encode_prefixed(in_evidence.encoded_2718()) + "\n";
         chain.store.write_evidence_file("other-chain-1.txt", &line).unwrap();
@@ -117,10 +176,10 @@ mod tests {
         // Pruning deletes whole segments, and keeps the 256 blocks that `BLOCKHASH` reads.
         for (tx, empty_blocks) in [(&pruned, 0), (&retained, 300)] {
             for _ in 0..empty_blocks {
-                chain.apply_block(StateDiff::default(), Vec::new(), Vec::new());
+                chain.apply_block(Vec::new(), Vec::new());
                 chain.store.persist().unwrap();
             }
-            chain.apply_block(StateDiff::default(), vec![tx.clone()], vec![Receipt::default()]);
+            chain.apply_block(vec![tx.clone()], vec![Receipt::default()]);
             chain.store.persist().unwrap();
             while chain.store.maintain_blocks(SegmentSealPolicy::AllBlocks).unwrap() {}
         }

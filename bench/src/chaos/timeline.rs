@@ -21,10 +21,6 @@ pub(crate) enum RunCondition {
     ForwarderPaused,
     /// The forwarder has been signalled to exit, and its successor has not started yet.
     ForwarderExiting,
-    /// A member runs an earlier release.
-    MixedReleases,
-    /// The member with this id runs an earlier release.
-    OlderRelease(u64),
     /// A revert or a rollback may undo the current changes of the chain.
     Undoable,
     /// A revert or a rollback has begun, and has not reached all members yet.
@@ -76,15 +72,6 @@ impl RunTimeline {
     /// Returns whether a condition held during all of `span`.
     pub(crate) fn covers(&self, condition: RunCondition, span: &TimeSpan) -> bool {
         self.intersections(condition, span).any(|part| part == *span)
-    }
-
-    /// Returns whether one of these members ran an earlier release at any time of `span`.
-    pub(crate) fn has_older_release<'a>(
-        &self,
-        ids: impl IntoIterator<Item = &'a u64>,
-        span: &TimeSpan,
-    ) -> bool {
-        ids.into_iter().any(|id| self.overlaps(RunCondition::OlderRelease(*id), span))
     }
 
     /// Returns the conditions that held at a time.

@@ -6,6 +6,7 @@
 //! most of every 100 ms.
 
 use anyhow::Context;
+use procfs_core::{FromRead, MountEntry, ProcessCGroups};
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -57,7 +58,7 @@ impl CgroupTree {
     /// Finds a controller, removes the groups that killed runs left behind, and creates the parent
     /// group. Errors end with `remedy`.
     pub(crate) fn with_controller(controller: &str, remedy: &str) -> anyhow::Result<Self> {
-        let mounts = fs::read_to_string("/proc/mounts").context("cannot read /proc/mounts")?;
+        let mounts = Vec::<MountEntry>::from_file("/proc/mounts")?;
         let (version, root) = find_controller(controller, &mounts).with_context(|| {
             format!("this system has no {controller} cgroup controller: {remedy}")
         })?;
@@ -216,37 +217,33 @@ fn remove_stale_cgroups(root: &Path) {
 
 /// Returns the mount point of a controller's cgroup v1 hierarchy, or else of the cgroup v2
 /// hierarchy.
-fn find_controller(controller: &str, mounts: &str) -> Option<(CgroupVersion, PathBuf)> {
-    let fields = || mounts.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let v1_mount = fields().find(|mount| {
-        matches!(mount[..], [_, _, "cgroup", options, ..] if options.split(',').any(|o| o == controller))
-    });
-    let v2_mount = || fields().find(|mount| matches!(mount[..], [_, _, "cgroup2", ..]));
+fn find_controller(controller: &str, mounts: &[MountEntry]) -> Option<(CgroupVersion, PathBuf)> {
+    let v1_mount = mounts
+        .iter()
+        .find(|mount| mount.fs_vfstype == "cgroup" && mount.fs_mntops.contains_key(controller));
+    let v2_mount = || mounts.iter().find(|mount| mount.fs_vfstype == "cgroup2");
     v1_mount
-        .map(|mount| (CgroupVersion::V1, mount[1].into()))
-        .or_else(|| v2_mount().map(|mount| (CgroupVersion::V2, mount[1].into())))
+        .map(|mount| (CgroupVersion::V1, mount.fs_file.clone().into()))
+        .or_else(|| v2_mount().map(|mount| (CgroupVersion::V2, mount.fs_file.clone().into())))
 }
 
 fn current_cgroup_dir(controller: &str, version: CgroupVersion, root: &Path) -> PathBuf {
-    let text = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    root.join(parse_cgroup_path(controller, version, &text).unwrap_or("").trim_start_matches('/'))
+    let groups = ProcessCGroups::from_file("/proc/self/cgroup").ok();
+    let path = groups.and_then(|groups| find_cgroup_path(controller, version, groups));
+    root.join(path.unwrap_or_default().trim_start_matches('/'))
 }
 
-/// Parses this process's cgroup path from the text of `/proc/self/cgroup`.
-fn parse_cgroup_path<'a>(
+/// Returns the path of a process's group in the hierarchy of a controller.
+fn find_cgroup_path(
     controller: &str,
     version: CgroupVersion,
-    text: &'a str,
-) -> Option<&'a str> {
-    text.lines().find_map(|line| {
-        let (_, rest) = line.split_once(':')?;
-        let (controllers, path) = rest.split_once(':')?;
-        let has_controller = match version {
-            CgroupVersion::V1 => controllers.split(',').any(|name| name == controller),
-            CgroupVersion::V2 => controllers.is_empty(),
-        };
-        has_controller.then_some(path)
-    })
+    groups: ProcessCGroups,
+) -> Option<String> {
+    let group = groups.into_iter().find(|group| match version {
+        CgroupVersion::V1 => group.controllers.iter().any(|name| name == controller),
+        CgroupVersion::V2 => group.hierarchy == 0,
+    });
+    group.map(|group| group.pathname)
 }
 
 fn parse_throttled_periods(stat: &str) -> Option<u64> {
@@ -259,13 +256,16 @@ mod tests {
 
     #[test]
     fn cpu_controller_is_found_in_cgroup_v1_and_v2() {
+        let find = |text: &str| {
+            find_controller("cpu", &Vec::<MountEntry>::from_read(text.as_bytes()).unwrap())
+        };
         let both = "cgroup /sys/fs/cgroup/cpu,cpuacct cgroup rw,cpu,cpuacct 0 0\n\
                     cgroup2 /sys/fs/cgroup/unified cgroup2 rw 0 0\n";
-        let found = find_controller("cpu", both);
+        let found = find(both);
         assert_eq!(found, Some((CgroupVersion::V1, "/sys/fs/cgroup/cpu,cpuacct".into())));
-        let found = find_controller("cpu", "cgroup2 /sys/fs/cgroup cgroup2 rw,nosuid 0 0\n");
+        let found = find("cgroup2 /sys/fs/cgroup cgroup2 rw,nosuid 0 0\n");
         assert_eq!(found, Some((CgroupVersion::V2, "/sys/fs/cgroup".into())));
-        assert_eq!(find_controller("cpu", "proc /proc proc rw 0 0\n"), None);
+        assert_eq!(find("proc /proc proc rw 0 0\n"), None);
     }
 
     #[test]
@@ -279,8 +279,11 @@ mod tests {
     #[test]
     fn cgroup_path_and_throttle_count_are_parsed() {
         let text = "5:cpuset:/\n4:cpu,cpuacct:/a/b\n0::/c\n";
-        assert_eq!(parse_cgroup_path("cpu", CgroupVersion::V1, text), Some("/a/b"));
-        assert_eq!(parse_cgroup_path("cpu", CgroupVersion::V2, text), Some("/c"));
+        let find = |version| {
+            find_cgroup_path("cpu", version, ProcessCGroups::from_read(text.as_bytes()).unwrap())
+        };
+        assert_eq!(find(CgroupVersion::V1).unwrap(), "/a/b");
+        assert_eq!(find(CgroupVersion::V2).unwrap(), "/c");
         assert_eq!(
             parse_throttled_periods("nr_periods 10\nnr_throttled 7\nthrottled_time 5\n"),
             Some(7)

@@ -11,8 +11,7 @@ use super::{
     system_under_test::{BlockMeasurement, BlockMeasurementLevel, CrashPlan},
 };
 use crate::{
-    comparison_report::html_page::format_three_digits, stats::median,
-    workload_generator::DEFAULT_CONFLICT_PERCENT,
+    stats::median, text_table::format_three_digits, workload_generator::DEFAULT_CONFLICT_PERCENT,
 };
 use anyhow::{Context, bail};
 use std::time::Duration;

@@ -6,9 +6,7 @@ use super::{
     figure_data::{FigureName, FigurePanel, PaperFigure, SeriesStyle, format_value_range},
     remaining_time::ExperimentProgress,
 };
-use crate::{
-    comparison_report::html_page::format_three_digits, stats::median, stdout::BenchOutputFormat,
-};
+use crate::{stats::median, stdout::BenchOutputFormat, text_table::format_three_digits};
 use alloy_primitives::{Address, B256, U256, keccak256};
 use alloy_trie::{EMPTY_ROOT_HASH, TrieAccount, root::state_root};
 use anyhow::{Context, ensure};

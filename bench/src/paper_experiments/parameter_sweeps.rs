@@ -12,7 +12,7 @@ use super::{
     system_under_test::{BLOCK_STAGE_NAMES, BlockMeasurement, BlockMeasurementLevel},
 };
 use crate::{
-    comparison_report::html_page::format_three_digits, stats::median, stdout::BenchOutputFormat,
+    stats::median, stdout::BenchOutputFormat, text_table::format_three_digits,
     workload_generator::DEFAULT_CONFLICT_PERCENT,
 };
 

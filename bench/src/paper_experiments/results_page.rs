@@ -5,9 +5,10 @@ use super::{
     summary_table::{SUMMARY_HEADINGS, SerialBaselineComparison},
     svg_plot::{figure_svg, panel_svg},
 };
-use crate::{comparison_report::html_page::format_three_digits, text_table::TableLayout};
+use crate::text_table::{TableLayout, format_three_digits};
 use anyhow::Context;
 use blockraft_primitives::escape_html;
+use procfs_core::{CpuInfo, FromRead};
 use serde::Serialize;
 use std::{
     fmt::{self, Write},
@@ -208,6 +209,16 @@ impl PaperDocTemplate {
         }
         write_file(self.dir.join("paper.md"), &text)
     }
+}
+
+/// Describes this machine's processor model, core count and memory.
+pub(super) fn describe_machine() -> String {
+    let processors = CpuInfo::from_file("/proc/cpuinfo").ok();
+    let model = processors.as_ref().and_then(|info| info.model_name(0)).unwrap_or("processor");
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let memory = blockraft_storage::memory_limit_bytes();
+    let memory = memory.map(|bytes| format!(", {} GiB of memory", bytes >> 30));
+    format!("{model}, {cores} cores{}", memory.unwrap_or_default())
 }
 
 /// Writes the medians of all series of a panel, including those that are not drawn.

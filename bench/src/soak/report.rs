@@ -5,6 +5,7 @@ use crate::{
     workload_sender::report::{LatencyPercentiles, SendWorkloadReport},
 };
 use anyhow::Context;
+use procfs_core::{FromRead, process::Status};
 use serde::Serialize;
 use std::{fmt, fs, os::unix::fs::MetadataExt, path::Path, time::Duration};
 
@@ -39,14 +40,10 @@ pub(crate) struct ClusterResourceSample {
 
 impl ProcessResourceUsage {
     fn read_from_proc(pid: u32, caches: u64) -> anyhow::Result<Self> {
-        let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let value = |name: &str| -> anyhow::Result<u64> {
-            let line = status.lines().find_map(|line| line.strip_prefix(name));
-            let word = line.and_then(|line| line.split_whitespace().next());
-            Ok(word.with_context(|| format!("cannot read {name} of process {pid}"))?.parse()?)
-        };
+        let Status { rssanon, threads, .. } = Status::from_file(format!("/proc/{pid}/status"))?;
+        let memory = rssanon.context("the kernel does not report RssAnon")? * 1024;
         let files = fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64;
-        Ok(Self { memory: value("RssAnon:")? * 1024, caches, files, threads: value("Threads:")? })
+        Ok(Self { memory, caches, files, threads })
     }
 }
 

@@ -1,6 +1,10 @@
 //! The CPU time and file traffic of each thread of a process, from Linux's `/proc`.
 
 use anyhow::Context;
+use procfs_core::{
+    FromRead,
+    process::{Io, Schedstat, Stat},
+};
 use std::{collections::BTreeMap, ffi::OsString, fs, path::Path};
 
 /// The counters of one thread.
@@ -46,17 +50,12 @@ impl ProcessThreads {
 }
 
 fn read_thread(task: &Path) -> Option<ThreadUsage> {
-    let read = |file: &str| fs::read_to_string(task.join(file)).ok();
-    parse_thread(&read("comm")?, &read("schedstat")?, &read("io").unwrap_or_default())
-}
-
-fn parse_thread(comm: &str, schedstat: &str, io: &str) -> Option<ThreadUsage> {
-    let bytes = |key: &str| io.lines().find_map(|line| line.strip_prefix(key)?.parse().ok());
+    let io = Io::from_file(task.join("io")).ok();
     Some(ThreadUsage {
-        name: comm.trim_end().to_owned(),
-        cpu_ns: schedstat.split_ascii_whitespace().next()?.parse().ok()?,
-        read_bytes: bytes("rchar: ").unwrap_or(0),
-        written_bytes: bytes("wchar: ").unwrap_or(0),
+        name: Stat::from_file(task.join("stat")).ok()?.comm,
+        cpu_ns: Schedstat::from_file(task.join("schedstat")).ok()?.sum_exec_runtime,
+        read_bytes: io.map_or(0, |io| io.rchar),
+        written_bytes: io.map_or(0, |io| io.wchar),
     })
 }
 
@@ -66,16 +65,17 @@ mod tests {
 
     #[test]
     fn usage_counts_from_the_earlier_reading_or_the_start_of_the_thread() {
-        let thread = |schedstat, io| parse_thread("block-0\n", schedstat, io).unwrap();
-        let earlier =
-            [("1", thread("10 2 7\n", "rchar: 1\nwchar: 2\n")), ("2", thread("9 9 9", ""))];
-        let later = [("1", thread("30 5 9\n", "rchar: 5\nwchar: 7\n")), ("3", thread("4 1 1", ""))];
+        let thread = |cpu_ns, read_bytes, written_bytes| ThreadUsage {
+            name: "block-0".to_owned(),
+            cpu_ns,
+            read_bytes,
+            written_bytes,
+        };
+        let earlier = [("1", thread(10, 1, 2)), ("2", thread(9, 0, 0))];
+        let later = [("1", thread(30, 5, 7)), ("3", thread(4, 0, 0))];
         let [earlier, later] = [earlier, later]
             .map(|threads| ProcessThreads(threads.map(|(id, usage)| (id.into(), usage)).into()));
 
-        let name = "block-0".to_owned();
-        let new = ThreadUsage { name: name.clone(), cpu_ns: 4, ..Default::default() };
-        let old = ThreadUsage { name, cpu_ns: 20, read_bytes: 4, written_bytes: 5 };
-        assert_eq!(later.since(&earlier), [old, new]);
+        assert_eq!(later.since(&earlier), [thread(20, 4, 5), thread(4, 0, 0)]);
     }
 }

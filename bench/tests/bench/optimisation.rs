@@ -6,7 +6,7 @@ use std::process::Command;
 fn in_process_benchmark_is_refused_only_in_a_development_build() {
     // The missing program ends the run before anything is measured.
     let output = Command::new(env!("CARGO_BIN_EXE_blockraft-bench"))
-        .args(["import", "--bin", "absent"])
+        .args(["paper", "--bin", "absent"])
         .env_remove("BLOCKRAFT_ALLOW_UNOPTIMISED")
         .output()
         .unwrap();

@@ -129,7 +129,7 @@ fn corrupt_execution_result_fails_the_benchmark_and_identifies_the_data_point() 
         ("eth_getProof", "\"accountProof\":[\"0x", "member's state root differs"),
     ] {
         let proxy = corrupting_proxy(node_port, method, field);
-        let arguments = format!("--only block-size --workloads wallet --turns 1 --hosts {proxy}");
+        let arguments = format!("--only block-size --workloads wallet --repeats 1 --hosts {proxy}");
         let output = run.command(&arguments).output().unwrap();
         let errors = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{errors}");

@@ -204,11 +204,11 @@ mod tests {
         // The numbers are those of missed and of wrong events.
         for (name, numbers, condition, expected, exemption) in [
             ("log filter", vec![1, 2, 3, 4, 5], Healthy, [0, 0], None),
-            ("log filter", vec![], MixedReleases, [3, 0], None),
+            ("log filter", vec![], Unreachable, [3, 0], None),
             ("log filter", vec![3], Healthy, [2, 0], None),
-            ("log filter", vec![2, 4, 3], MixedReleases, [1, 1], None),
+            ("log filter", vec![2, 4, 3], Unreachable, [1, 1], None),
             ("log filter", vec![2, 4], ForwarderExiting, [1, 0], None),
-            ("log subscription", vec![2, 2, 4], MixedReleases, [1, 1], None),
+            ("log subscription", vec![2, 2, 4], Unreachable, [1, 1], None),
             ("log filter", vec![2, 2, 3, 4], ForwarderExiting, [0, 0], Some(RepeatedAfterRestart)),
             ("log filter", vec![2, 3, 4, 4], ForwarderExiting, [0, 1], None),
             ("log filter", vec![2, 9, -9, -2, 2, 3, 4], Undoable, [0, 0], None),

@@ -127,10 +127,6 @@ fn pruning_exemption(block: u64, span: &TimeSpan, history: &AddressHistory) -> O
 
     if holders.is_empty() {
         Some(Exemption::PrunedReceipt)
-    } else if timeline.has_older_release(&primaries, &recent)
-        || holders.iter().all(|id| timeline.has_older_release([id], &recent))
-    {
-        Some(Exemption::PrunedWithOlderRelease)
     } else if primaries.len() > 1 && !timeline.covers(RunCondition::Healthy, &recent) {
         // A stalled link can fail a single probe, which the samples show only as a new primary.
         Some(Exemption::PrunedDuringFailover)
@@ -154,10 +150,6 @@ fn exemption(
         && !timeline.covers(RunCondition::ForwarderExiting, &read.span)
     {
         Some(Exemption::StaleAfterRestart)
-    } else if shown.source == ObservationSource::Refusal
-        && timeline.overlaps(RunCondition::MixedReleases, &shown.span)
-    {
-        Some(Exemption::StaleAfterOlderRefusal)
     } else {
         None
     }
@@ -216,8 +208,6 @@ mod tests {
             (vec![(Undoable, 15..26), (Undoing, 25..26)], Read, 5, Some(StaleAfterUndo)),
             (vec![(Undoable, 15..26), (Undoing, 25..26)], Read, 4, None),
             (vec![(Undoable, 15..36), (Undoing, 35..36)], Read, 5, None),
-            (vec![(MixedReleases, 0..40)], Read, 5, None),
-            (vec![(MixedReleases, 0..40)], Refusal, 5, Some(StaleAfterOlderRefusal)),
             (vec![], Refusal, 5, None),
         ] {
             let nonce = LatestNonce(Address::ZERO);
@@ -247,9 +237,6 @@ mod tests {
             (221, vec![], vec![(Down(2), 0..60)], None),
             (5, vec![], vec![(Flapping, 30..31)], Some(PrunedDuringFailover)),
             (5, vec![(Healthy, 0..60)], vec![(Flapping, 30..31)], None),
-            (5, vec![(OlderRelease(1), 0..60)], vec![], Some(PrunedWithOlderRelease)),
-            (5, vec![(OlderRelease(2), 0..60)], vec![], Some(PrunedWithOlderRelease)),
-            (5, vec![(OlderRelease(3), 0..60), (MixedReleases, 0..60)], vec![], None),
         ] {
             let reads = [read(receipt, block, 23..23), read(receipt, 0, 30..31)];
             let found = check(&reads, history(&periods, &faults));

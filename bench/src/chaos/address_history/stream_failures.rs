@@ -42,18 +42,10 @@ impl StreamFailure {
             return Some(Exemption::EndedByRetention);
         }
 
-        let members = self.members_without_record(creation, samples);
-        if members.is_empty() {
-            return None;
-        }
-        if timeline.overlaps(RunCondition::ForwarderExiting, &(creation.start..self.silence.end)) {
-            return Some(Exemption::LostAfterRestart);
-        }
-
-        if timeline.has_older_release(&members, &self.silence) {
-            return Some(Exemption::EndedByOlderRelease);
-        }
-        None
+        let has_restarted =
+            timeline.overlaps(RunCondition::ForwarderExiting, &(creation.start..self.silence.end));
+        let lacks_record = !self.members_without_record(creation, samples).is_empty();
+        (has_restarted && lacks_record).then_some(Exemption::LostAfterRestart)
     }
 
     /// Returns the cause that allows this end of a subscription, if there is one.
@@ -153,9 +145,6 @@ mod tests {
             (vec![(Undoing, 0..60), (LacksUnwind(1), 0..60)], None),
             (vec![(ForwarderExiting, 1..2)], None),
             (vec![(ForwarderExiting, 10..11)], Some(LostAfterRestart)),
-            (vec![(OlderRelease(1), 0..60)], Some(EndedByOlderRelease)),
-            (vec![(OlderRelease(1), 0..10)], None),
-            (vec![(OlderRelease(2), 0..60)], None),
         ] {
             for (faults, lacks_record) in [
                 (vec![], false),
@@ -193,7 +182,6 @@ mod tests {
         for (error, second, condition, faults, expected) in [
             ("reset", 21, ForwarderExiting, vec![], Some(EndedByRestart)),
             ("reset", 21, Undoing, vec![], None),
-            ("reset", 21, OlderRelease(1), vec![], None),
             (OTHER_CHAIN, 21, RollingBack, vec![], Some(EndedByRollback)),
             (OTHER_CHAIN, 31, LacksUnwind(1), outage(), None),
             (MISSED, 21, LacksUnwind(1), vec![], Some(EndedWithoutUnwind)),
