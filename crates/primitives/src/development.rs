@@ -258,6 +258,10 @@ pub struct AccountEdit {
     /// the remote chain that was forked, or because a saved chain has kept it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_storage: bool,
+    /// Whether an account that becomes empty is removed with its storage, because a saved block has
+    /// destroyed it. Release 0.8.0 lacks this field, so only a node without peers proposes it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_destroyed: bool,
 }
 
 /// The outcome of a command to a development chain.
@@ -615,11 +619,13 @@ pub fn account_edits_to_diff(
     }
     let preserved: BTreeSet<_> =
         edits.iter().filter(|edit| edit.keeps_storage).map(|edit| edit.address).collect();
+    let destroyed: BTreeSet<_> =
+        edits.iter().filter(|edit| edit.is_destroyed).map(|edit| edit.address).collect();
     let change = |(address, (account, storage)): (Address, (Account, BTreeMap<U256, U256>))| {
         let keeps_storage = preserved.contains(&address)
             || storage.values().any(|value| !value.is_zero())
             || state.has_storage(address)?;
-        let is_deleted = account.is_empty() && !keeps_storage;
+        let is_deleted = account.is_empty() && (!keeps_storage || destroyed.contains(&address));
         let storage = storage.into_iter().map(|(slot, value)| SlotChange { slot, value });
         Ok(AccountDiff {
             address,

@@ -55,7 +55,7 @@ impl StateLoadReport {
 /// How the user has requested a load.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum StateLoadOrigin {
-    /// With `--load-state` or `--state`.
+    /// With `--load-state` or `--state`, on a node without peers.
     Flag,
     /// With `anvil_loadState`.
     Request,
@@ -368,7 +368,13 @@ impl SavedBlockLoader {
             return Ok(self.empty_block(number, parent));
         }
         let read = self.state.read_block(number);
-        let block = read.map_err(|error| format!("block {number} cannot be read: {error}"))?;
+        let mut block = read.map_err(|error| format!("block {number} cannot be read: {error}"))?;
+        if self.origin == StateLoadOrigin::Request {
+            // Another member may lack this field. The edit still clears every value.
+            for edit in &mut block.edits {
+                edit.is_destroyed = false;
+            }
+        }
 
         // Time may go back, but no hardfork may become inactive again.
         let spec = self.api.chain_spec();

@@ -112,9 +112,9 @@ pub(super) fn write_state_json(
         write_prefixed_json(out, &mut r#","blockraft_fork":"#, &fork)?;
         let values = known_base_values(api).map_err(to_io_error)?;
         write_prefixed_json(out, &mut r#","blockraft_base_values":"#, &values)?;
-    } else if let Some(genesis) = genesis
-        && genesis.hash() == api.store.genesis().hash()
-    {
+    }
+    // A reset may have replaced the chain.
+    if let Some(genesis) = genesis.filter(|genesis| genesis.header == api.store.genesis().header) {
         write!(out, r#","blockraft_genesis":"#)?;
         genesis.write_json(out)?;
     }
@@ -249,13 +249,16 @@ fn block_account_changes(api: &RpcApi, number: u64) -> Result<Vec<AccountEdit>, 
     };
     let view = api.store.state_view_with_edits(number, None)?;
     let edit = |AccountDiff { address, change, storage, .. }: AccountDiff| {
-        let after = view.account(address)?.unwrap_or_default();
+        let after = view.account(address)?;
+        let is_destroyed = after.is_none() && !storage.is_empty();
+        let after = after.unwrap_or_default();
         let has_new_code = match change {
             AccountChange::Set(before) => before.code_hash != after.code_hash,
             AccountChange::Deleted => after.has_code(),
             AccountChange::Unchanged => false,
         };
-        read_as_edit(&view, address, has_new_code, storage.iter().map(|old| old.slot))
+        let edit = read_as_edit(&view, address, has_new_code, storage.iter().map(|old| old.slot));
+        edit.map(|edit| AccountEdit { is_destroyed, ..edit })
     };
     let mut changes = before.accounts.into_iter().map(edit).collect::<Result<Vec<_>, _>>()?;
 

@@ -320,6 +320,7 @@ fn development() -> DevCommandLogEntry {
         code: Some(Bytes::from_static(&hex!("6001"))),
         storage: vec![(U256::ZERO, U256::from(300))],
         keeps_storage: false,
+        is_destroyed: false,
     };
     DevCommandLogEntry { now_ms: 1_700_000_000_000, command: DevelopmentCommand::Edit(vec![edit]) }
 }

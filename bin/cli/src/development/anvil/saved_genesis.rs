@@ -4,6 +4,7 @@
 
 use crate::development::state_file::{AnvilStateFile, SEPARATE_FILES_ADVICE};
 use alloy_genesis::Genesis;
+use alloy_primitives::B256;
 use blockraft_primitives::{AccountEdit, ClusterGenesis, ClusterOptions};
 
 /// Replaces `genesis` by the saved one, with the rules and options of the flags. Returns the edits
@@ -13,7 +14,8 @@ pub(super) fn adopt_saved_genesis(
     file: &mut AnvilStateFile,
 ) -> anyhow::Result<Vec<AccountEdit>> {
     let Some(saved) = file.read_genesis()? else { return Ok(Vec::new()) };
-    if saved.hash() == genesis.hash() || genesis.options.fork.is_some() {
+    // The load itself refuses the state of another fork.
+    if saved.header == genesis.header || forked_hash(&saved) != forked_hash(genesis) {
         return Ok(Vec::new());
     }
 
@@ -25,7 +27,7 @@ pub(super) fn adopt_saved_genesis(
     }
     let adopted = ClusterGenesis::new(Genesis { config, ..saved.to_genesis() })?;
     anyhow::ensure!(
-        adopted.hash() == saved.hash(),
+        adopted.header == saved.header,
         "the saved chain began under the hard fork {:?}, and its blocks would get other hashes \
          under {:?}. Start it with its own --hardfork, or {SEPARATE_FILES_ADVICE}",
         saved.spec.active_hardfork(&saved.header),
@@ -40,13 +42,17 @@ pub(super) fn adopt_saved_genesis(
         let slots = account.storage.into_iter().flatten();
         edits.push(AccountEdit {
             address,
-            nonce: account.nonce,
+            nonce: Some(account.nonce.unwrap_or_default()),
             balance: Some(account.balance),
-            code: account.code,
+            code: Some(account.code.unwrap_or_default()),
             storage: slots.map(|(slot, value)| (slot.into(), value.into())).collect(),
             ..AccountEdit::default()
         });
     }
     *genesis = adopted;
     Ok(edits)
+}
+
+fn forked_hash(genesis: &ClusterGenesis) -> Option<B256> {
+    genesis.options.fork.as_ref().map(|forked| forked.hash)
 }

@@ -99,6 +99,41 @@ fn saved_chain_keeps_its_hashes_under_other_flags() {
 }
 
 #[test]
+fn saved_fork_keeps_its_hashes_under_other_flags() {
+    let dir = tempfile::tempdir().unwrap();
+    let upstream = start_chain(dir.path(), "anvil --accounts 1");
+    let url = format!("http://127.0.0.1:{}", upstream.port);
+    let line = format!("anvil --state state.json --no-storage-caching -f {url}");
+    let chain = start_chain(dir.path(), &format!("{line} --accounts 1"));
+    chain.pay();
+    let hashes = block_hashes(&chain);
+    chain.stop();
+
+    for _ in 0..2 {
+        let chain = start_chain(dir.path(), &format!("{line} --accounts 2 --balance 1"));
+        assert_eq!(block_hashes(&chain), hashes);
+        let added = chain.rpc.call("eth_accounts", json!([]))[1].take();
+        assert_eq!(balance(&chain, &added), "0xde0b6b3a7640000");
+        chain.stop();
+    }
+}
+
+#[test]
+fn block_that_destroys_a_contract_with_storage_keeps_its_hash() {
+    /// Writes slot 1, and deploys code that self-destructs.
+    const INIT_CODE: &str = "0x60076001556133ff6000526002601ef3";
+    let dir = tempfile::tempdir().unwrap();
+    let line = "anvil --hardfork shanghai --state state.json";
+    let chain = start_chain(dir.path(), line);
+    let created = chain.rpc.call("eth_sendTransactionSync", json!([{ "data": INIT_CODE }]));
+    chain.rpc.call("eth_sendTransactionSync", json!([{ "to": created["contractAddress"] }]));
+    let hashes = block_hashes(&chain);
+    chain.stop();
+
+    assert_eq!(block_hashes(&start_chain(dir.path(), line)), hashes);
+}
+
+#[test]
 fn start_that_would_erase_history_from_the_file_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let source = start_chain(dir.path(), "anvil --dump-state state.json");
