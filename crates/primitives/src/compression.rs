@@ -135,6 +135,11 @@ impl<R: Read> DecompressingReader<R> {
                 Decoder::Gzip(Some(Box::new(GzDecoder::new(buffered(input)))))
             }
             Some(FileFormat::Zstd { has_dictionary: false }) => {
+                // The decoder enforces the limit too, but reports it as damage.
+                let start = input.get_ref().0.get_ref();
+                if zstd_window_bytes(start).is_some_and(|bytes| bytes > 1 << window_log_max) {
+                    return Err(CompressionError::WindowTooLarge.into());
+                }
                 let mut decoder = zstd::Decoder::with_buffer(buffered(input))?;
                 decoder.window_log_max(window_log_max)?;
                 Decoder::Zstd(decoder)
@@ -237,6 +242,17 @@ impl FileFormat {
     }
 }
 
+/// Returns the window of the zstd frame that begins with these bytes (RFC 8878, 3.1.1.1.2).
+fn zstd_window_bytes(start: &[u8]) -> Option<u64> {
+    const SINGLE_SEGMENT_FLAG: u8 = 0x20;
+    let &[0x28, 0xb5, 0x2f, 0xfd, flags, descriptor, ..] = start else { return None };
+    if flags & SINGLE_SEGMENT_FLAG != 0 {
+        return zstd::zstd_safe::get_frame_content_size(start).ok().flatten();
+    }
+    let base = 1_u64 << (10 + (descriptor >> 3));
+    Some(base + base / 8 * u64::from(descriptor & 7))
+}
+
 /// Detects the format of a stream, and returns the stream from its first byte.
 fn peek_format<R: Read>(mut input: R) -> io::Result<(Option<FileFormat>, PeekedReader<R>)> {
     let mut start = Vec::new();
@@ -257,10 +273,6 @@ impl<R: Read> Read for Decoder<R> {
             // An error of the operating system says nothing about the data.
             Err(error) if error.raw_os_error().is_none() => match error.kind() {
                 io::ErrorKind::UnexpectedEof => CompressionError::Truncated { format },
-                // zstd's errors differ only in their text.
-                _ if error.to_string().contains("too much memory") => {
-                    CompressionError::WindowTooLarge
-                }
                 _ => CompressionError::Damaged { format, problem: error.to_string() },
             },
             result => return result,
