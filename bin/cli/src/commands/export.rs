@@ -4,7 +4,7 @@ use crate::{
     cli::ExportChainArgs,
     system::{
         datadir,
-        logging::start_logging,
+        logging::start_progress_logging,
         output_file,
         progress_bar::BlockProgressDisplay,
         signal_cleanup,
@@ -21,7 +21,7 @@ use std::{
 };
 
 pub(crate) fn run(args: ExportChainArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    start_logging();
+    start_progress_logging();
     let (_copy, store) = open_store_for_export(&args)?;
     catch_up_for_range(&store, args.to)?;
     let blocks = resolve_export_range(&store, args.from, args.to)?;

@@ -66,7 +66,7 @@ pub(crate) fn run(args: ImportChainArgs, format: OutputFormat) -> anyhow::Result
     // The import must not add blocks at heights that the log has already filled.
     datadir::catch_up_with_log(&open()?).with_context(import_error)?;
     let mut store = open()?;
-    store.choose_state_retention(args.history.map(BlockRetention::block_count))?;
+    store.choose_state_retention(args.history.map(BlockRetention::block_count));
 
     let mut progress = BlockProgressDisplay::start("imported", total);
     let trie_bytes = args.trie_memory.map(|mib| mib as usize * (1 << 20));

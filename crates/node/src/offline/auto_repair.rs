@@ -1,10 +1,11 @@
 //! Offline self-repair of a node whose state differs from the chain's: from its log, else from
-//! another member, else by re-executing its blocks.
+//! another member, else by re-executing its blocks. An archive re-executes them before it asks
+//! another member, which may have pruned the old states.
 
 use super::{
-    MaintenanceStore, RepairSourcePeer, StateRepairReport, StoreOptions, locate_state_damage,
-    read_raft_log_summary, repair_state, repair_state_by_reexecution, repair_state_from_peer,
-    scrub_state,
+    MaintenanceStore, RepairSourcePeer, StateRepairReport, StateScrubReport, StoreOptions,
+    locate_state_damage, read_raft_log_summary, repair_state, repair_state_by_reexecution,
+    repair_state_from_peer, scrub_state,
 };
 use crate::{config::NodeServicesConfig, offline::OfflineError};
 use blockraft_membership::PeerAddressHistory;
@@ -17,6 +18,14 @@ use tokio::runtime::Handle;
 /// The interval between attempts to open a directory whose lock the stopping node still holds.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const LOCK_RETRIES_MAX: usize = 200;
+
+/// The data from which an automatic repair rebuilds shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RepairSource {
+    Log,
+    Peers,
+    Blocks,
+}
 
 /// Checks the whole state on disk and rebuilds the damaged shards. If none is damaged, the fault
 /// was in memory, and the trie is rebuilt when the node starts.
@@ -40,13 +49,43 @@ fn auto_repair_blocking(
     for damage in &report.damage {
         tracing::error!(%damage, "the state on disk is damaged; attempting an automatic repair");
     }
-    let mut problems = match repair_state(&mut maintenance, &report, None, &|_| {}) {
-        Ok(repaired) => return Ok(repaired),
-        Err(error) => vec![error.to_string()],
-    };
+
+    let mut problems = Vec::new();
+    for source in repair_sources(&maintenance) {
+        let repaired = match source {
+            RepairSource::Log => repair_state(&mut maintenance, &report, None, &|_| {})
+                .map_err(|error| error.to_string()),
+            RepairSource::Peers => repair_from_any_peer(&mut maintenance, &report, config, runtime),
+            RepairSource::Blocks => repair_from_blocks(&mut maintenance, &report),
+        };
+        match repaired {
+            Ok(repaired) => return Ok(repaired),
+            Err(problem) => problems.push(problem),
+        }
+    }
+    Err(OfflineError::NoRebuildSource(problems.join("; ")))
+}
+
+/// Returns the sources of a repair in the order in which they are tried.
+pub(super) fn repair_sources(maintenance: &MaintenanceStore) -> [RepairSource; 3] {
+    // Test methods change a development chain's state outside its blocks.
+    if maintenance.is_archive() && !maintenance.genesis().options.development {
+        return [RepairSource::Log, RepairSource::Blocks, RepairSource::Peers];
+    }
+    [RepairSource::Log, RepairSource::Peers, RepairSource::Blocks]
+}
+
+/// Pulls the state from the first member that supplies it, or returns the problem of each.
+fn repair_from_any_peer(
+    maintenance: &mut MaintenanceStore,
+    report: &StateScrubReport,
+    config: &NodeServicesConfig,
+    runtime: &Handle,
+) -> Result<StateRepairReport, String> {
     let local_id = node_number_from_raft_id(maintenance.identity().node_id);
     // Try the members' addresses from the log as well as those from the configuration.
-    let members = read_raft_log_summary(&maintenance)?.cluster_members.into_iter();
+    let summary = read_raft_log_summary(maintenance).map_err(|error| error.to_string())?;
+    let members = summary.cluster_members.into_iter();
     let members = members.map(|(id, member)| (node_number_from_raft_id(id), member.raft_addr));
     let configured = config.raft.members.iter().map(|(id, member)| (*id, member.raft_addr.clone()));
     let mut peers: BTreeSet<(u64, String)> = members.chain(configured).collect();
@@ -54,6 +93,8 @@ fn auto_repair_blocking(
     if let Some(history) = MarkerFile::PeerAddresses.read::<PeerAddressHistory>(&config.datadir) {
         peers.retain(|(_, address)| !history.former.contains(address));
     }
+
+    let mut problems = vec!["no other member has supplied the state".to_owned()];
     for (id, address) in peers.into_iter().filter(|(id, _)| *id != local_id) {
         tracing::info!(
             peer = id,
@@ -64,8 +105,8 @@ fn auto_repair_blocking(
         let security = config.raft.security.clone();
         let mut log = progress_logger("pulling the state");
         match repair_state_from_peer(
-            &mut maintenance,
-            &report,
+            maintenance,
+            report,
             &peer,
             security,
             runtime,
@@ -76,16 +117,17 @@ fn auto_repair_blocking(
             Err(error) => problems.push(format!("from node {id}: {error}")),
         }
     }
-    tracing::info!(
-        "no other member can supply the state; rebuilding it by re-executing the stored blocks"
-    );
+    Err(problems.join("; "))
+}
+
+fn repair_from_blocks(
+    maintenance: &mut MaintenanceStore,
+    report: &StateScrubReport,
+) -> Result<StateRepairReport, String> {
+    tracing::info!("rebuilding the state by re-executing the stored blocks");
     let mut log = progress_logger("re-executing the stored blocks");
-    repair_state_by_reexecution(&mut maintenance, &report, &mut log, &|_| {}).map_err(|error| {
-        OfflineError::NoRebuildSource(format!(
-            "{}; re-executing the stored blocks also failed: {error}",
-            problems.join("; ")
-        ))
-    })
+    repair_state_by_reexecution(maintenance, report, &mut log, &|_| {})
+        .map_err(|error| format!("re-executing the stored blocks also failed: {error}"))
 }
 
 /// Returns a callback that logs every tenth of the work.

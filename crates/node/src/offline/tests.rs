@@ -2,9 +2,9 @@
 #![expect(clippy::disallowed_methods, reason = "these tests delete files to damage a directory")]
 
 use super::{
-    DataCorruptionReport, MaintenanceStore, RepairSourcePeer, ShardRebuildSource, StoreOptions,
-    locate_state_damage, repair_state, repair_state_by_reexecution, repair_state_from_peer,
-    restore_from_backup, scrub_state,
+    DataCorruptionReport, MaintenanceStore, RepairSourcePeer, RunningClusterPolicy,
+    ShardRebuildSource, StoreOptions, locate_state_damage, repair_state,
+    repair_state_by_reexecution, repair_state_from_peer, restore_from_backup, scrub_state,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, U256, keccak256};
@@ -348,6 +348,22 @@ fn shards_are_repaired_from_a_peer() {
         assert_eq!(closed.locate_damage(), []);
         closed.assert_state_is_intact();
     }
+}
+
+#[test]
+fn archive_is_repaired_from_its_blocks_before_a_peer_that_may_have_pruned() {
+    use super::auto_repair::{
+        RepairSource::{Blocks, Log, Peers},
+        repair_sources,
+    };
+    let closed = ClosedDataDir::new(23, 2, None);
+    assert_eq!(repair_sources(&closed.open()), [Log, Peers, Blocks]);
+
+    let mut store = Store::open(&closed.path()).unwrap();
+    store.choose_state_retention(Some(u64::MAX));
+    store.record_state_retention().unwrap();
+    drop(store);
+    assert_eq!(repair_sources(&closed.open()), [Log, Blocks, Peers]);
 }
 
 #[test]

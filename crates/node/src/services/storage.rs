@@ -48,7 +48,7 @@ pub(super) async fn open_storage(
         }
         renew_raft_id_if_needed(&mut store, &config.datadir)?;
         check_configured_members(&config.raft.members.iter().cloned().collect(), &store)?;
-        store.choose_state_retention(config.storage.state_history_blocks)?;
+        store.choose_state_retention(config.storage.state_history_blocks);
         let is_driven = config.chain_kind(&store).mode == MemberMode::ConsensusClient;
         if is_driven && store.state_retention_blocks() < ENGINE_REORG_BLOCK_COUNT_MAX {
             let got = store.state_retention_blocks();

@@ -26,51 +26,53 @@ impl Store {
     ///
     /// # Panics
     /// If the store is shared or in use.
-    pub fn choose_state_retention(&mut self, given: Option<u64>) -> Result<(), StorageError> {
+    pub fn choose_state_retention(&mut self, given: Option<u64>) {
+        let first = self.genesis().header.number;
         let block_count = match given {
             Some(given) => given,
-            None => self.implied_state_retention()?.min(self.retained_block_count()),
+            None => self
+                .dir()
+                .implied_state_retention(first, self.oldest_state_block(), self.head_number())
+                .min(self.retained_block_count()),
         };
 
         let inner = Arc::get_mut(&mut self.inner).expect("the store is not shared yet");
         let database = Arc::get_mut(inner.database.get_mut()).expect("the store is not in use yet");
         database.options.state_history_blocks = block_count;
         inner.options.state_history_blocks = block_count;
-        Ok(())
     }
 
     /// Records the retention of states durably. A command calls this before it writes blocks, and
     /// after its checks, so that a refused command shortens nothing.
     pub fn record_state_retention(&self) -> Result<(), StorageError> {
         let block_count = self.state_retention_blocks();
-        let text = read_text_if_exists(&self.dir().root().join(RETENTION_FILE))?;
+        // An unreadable record may stay, because it retains all states.
+        let Ok(text) = self.dir().read_retention_record() else { return Ok(()) };
         if !self.inner.options.is_durable || text == Some(format_record(block_count)) {
             return Ok(());
         }
         self.dir().write_state_retention(block_count)
     }
-
-    fn implied_state_retention(&self) -> Result<u64, StorageError> {
-        let retention = self.dir().read_state_retention()?.unwrap_or_else(|| {
-            let first = self.genesis().header.number;
-            unrecorded_retention(first, self.oldest_state_block(), self.head_number())
-        });
-        Ok(retention.max(STATE_HISTORY_BLOCK_COUNT_DEFAULT))
-    }
 }
 
 impl DataDir {
+    /// Returns the longer of the directory's retention and the default. The arguments are the
+    /// numbers of its genesis block, of its oldest state and of its head.
+    pub(super) fn implied_state_retention(&self, first: u64, oldest_state: u64, head: u64) -> u64 {
+        let recorded = self.read_state_retention();
+        let retention = recorded.unwrap_or_else(|| unrecorded_retention(first, oldest_state, head));
+        retention.max(STATE_HISTORY_BLOCK_COUNT_DEFAULT)
+    }
+
     /// Returns the attachment that gives a restored directory this one's retention, if that
     /// exceeds the default.
-    pub(super) fn state_retention_attachment(
-        &self,
-    ) -> Result<Option<BackupAttachment>, StorageError> {
-        let recorded = self.read_state_retention()?;
+    pub(super) fn state_retention_attachment(&self) -> Option<BackupAttachment> {
+        let recorded = self.read_state_retention();
         let longer = recorded.filter(|count| *count > STATE_HISTORY_BLOCK_COUNT_DEFAULT);
-        Ok(longer.map(|count| BackupAttachment {
+        longer.map(|count| BackupAttachment {
             kind: ATTACHMENT_KIND.to_owned(),
             content: format_record(count).into_bytes().into(),
-        }))
+        })
     }
 
     /// Records the retention in an attachment of a backup. Ignores attachments of other kinds.
@@ -84,8 +86,14 @@ impl DataDir {
         self.write_state_retention(parse_record(&String::from_utf8_lossy(&attachment.content)))
     }
 
-    fn read_state_retention(&self) -> Result<Option<u64>, StorageError> {
-        Ok(read_text_if_exists(&self.root().join(RETENTION_FILE))?.as_deref().map(parse_record))
+    /// Returns the recorded retention. An unreadable record counts as a damaged one.
+    fn read_state_retention(&self) -> Option<u64> {
+        let text = self.read_retention_record().unwrap_or_else(|_| Some(String::new()));
+        text.as_deref().map(parse_record)
+    }
+
+    fn read_retention_record(&self) -> Result<Option<String>, StorageError> {
+        read_text_if_exists(&self.root().join(RETENTION_FILE))
     }
 
     fn write_state_retention(&self, block_count: u64) -> Result<(), StorageError> {
@@ -113,8 +121,8 @@ fn parse_record(text: &str) -> u64 {
     }
     line.and_then(|line| line.parse().ok()).unwrap_or_else(|| {
         tracing::warn!(
-            "the file {RETENTION_FILE} is damaged, so all states are retained: give --history to \
-             limit them"
+            "the file {RETENTION_FILE} is damaged or unreadable, so all states are retained: \
+             give --history to limit them"
         );
         u64::MAX
     })

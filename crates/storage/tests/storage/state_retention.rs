@@ -14,7 +14,7 @@ const FULL: u64 = u64::MAX;
 fn start(datadir: &Path, history: Option<u64>, retained_blocks: u64) -> Store {
     let options = StoreOptions { retained_blocks, ..options(1) };
     let mut store = Store::open_with_options(datadir, options).unwrap();
-    store.choose_state_retention(history).unwrap();
+    store.choose_state_retention(history);
     store.record_state_retention().unwrap();
     store
 }

@@ -26,6 +26,7 @@ const DATADIR_FILE_KINDS: &[&str] = &[
     "FOUNDED",
     "INTENT",
     "LOCK",
+    "RETENTION",
     "cluster-name",
     "generation-N/chain/mdbx.dat",
     "generation-N/chain/mdbx.lck",

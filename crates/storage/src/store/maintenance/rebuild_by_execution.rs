@@ -33,8 +33,7 @@ impl MaintenanceStore {
         let settings = ReplicatedSettings::new(&self.genesis, self.chain.read_settings()?);
         let settings =
             settings.map_err(|error| StorageError::corrupt("settings", error.to_string()))?;
-        let markers = self.shards.iter().flatten().filter_map(|shard| shard.marker().ok()?);
-        let oldest = markers.map(|marker| marker.oldest_block).max().unwrap_or(0);
+        let oldest = self.oldest_state_block();
         self.rebuild_shards(&(0..self.shards.len()).collect::<Vec<_>>(), None)?;
         for number in first..=self.head.number {
             let missing = || StorageError::corrupt(format!("block {number}"), "missing");
@@ -63,6 +62,19 @@ impl MaintenanceStore {
             *shard = None;
         }
         Ok(())
+    }
+
+    /// Returns whether the directory retains all states.
+    pub fn is_archive(&self) -> bool {
+        let first = self.genesis.header.number;
+        let oldest = self.oldest_state_block();
+        self.dir.implied_state_retention(first, oldest, self.head.number) == u64::MAX
+    }
+
+    /// Returns the oldest block whose state every readable shard has.
+    fn oldest_state_block(&self) -> u64 {
+        let markers = self.shards.iter().flatten().filter_map(|shard| shard.marker().ok()?);
+        markers.map(|marker| marker.oldest_block).max().unwrap_or(0)
     }
 }
 

@@ -262,16 +262,16 @@ impl BackupPartCopier<'_, '_> {
         sink: &mut BackupPartSink<'_>,
     ) -> Result<(), StateTransferError> {
         for_each_base_value_range(self.source, genesis, |part| Ok(sink(&part)?))?;
-        for attachment in self.attachments()? {
+        for attachment in self.attachments() {
             sink(&StateTransferPart::Attachment(attachment))?;
         }
         Ok(sink(position)?)
     }
 
     /// Returns the source's attachments, and its retention of states.
-    fn attachments(&self) -> Result<Vec<BackupAttachment>, StorageError> {
-        let retention = DataDir::new(self.source.datadir()).state_retention_attachment()?;
-        Ok(self.source.attachments().iter().cloned().chain(retention).collect())
+    fn attachments(&self) -> Vec<BackupAttachment> {
+        let retention = DataDir::new(self.source.datadir()).state_retention_attachment();
+        self.source.attachments().iter().cloned().chain(retention).collect()
     }
 
     fn copy_parts(

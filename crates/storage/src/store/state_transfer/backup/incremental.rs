@@ -120,7 +120,7 @@ pub fn save_backup_to_folder(
     }
 
     // Attachments change without a log entry.
-    for attachment in copier.attachments()? {
+    for attachment in copier.attachments() {
         added.name_tag =
             Some(crc32c::crc32c_append(added.name_tag.unwrap_or(0), &attachment.content));
     }
