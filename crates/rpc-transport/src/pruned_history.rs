@@ -4,9 +4,9 @@
 //! A member cannot tell a pruned hash from an unknown one, and its errors have geth's texts and no
 //! code of their own. So this adapter reads the responses, which works with every release.
 //!
-//! A repeated read runs after its whole batch. If a later call may have changed the chain, the first
-//! member is asked again. Only if its response is still the same can a different one stem from
-//! history alone.
+//! A repeated read runs after its whole batch. If a later call may have changed the chain, the
+//! first member is asked again. Only if its response is still the same can a different one stem
+//! from history alone.
 
 use crate::{
     error_objects::{UNAUTHORIZED_CODE, UNAVAILABLE_CODE},
@@ -562,7 +562,7 @@ mod tests {
         let logs = |range: Value| call("eth_getLogs", json!([range]));
         let from_earliest = logs(json!({ "fromBlock": "earliest" }));
 
-        // The read; the responses of its member, of the archive, and of its member again; the result.
+        // A read; the responses of its member, the archive and its member again; the result.
         for (read, first, archived, current, expected) in [
             (&lookup, &empty, &old, Some(&empty), &old),
             (&lookup, &empty, &new, Some(&new), &empty),

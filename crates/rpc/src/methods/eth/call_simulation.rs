@@ -1,6 +1,7 @@
 //! Executes calls on a cached copy of the state, for `eth_call`, gas estimation and tracing.
 
 mod forecast;
+mod pricing;
 
 pub(crate) use forecast::BlockAdvance;
 
@@ -23,11 +24,12 @@ use alloy_evm::{
     precompiles::{MovePrecompileError, PrecompilesMap},
     rpc::TryIntoTxEnv,
 };
-use alloy_primitives::{Address, Bytes, TxKind, U256, map::AddressSet};
+use alloy_primitives::{Address, Bytes, TxKind, map::AddressSet};
 use alloy_rpc_types_eth::{BlockOverrides, TransactionRequest, state::StateOverride};
 use blockraft_execution::{CallEvm, DatabaseError, evm_env};
-use blockraft_primitives::{ChainSpec, VALUE_TRANSFER_GAS};
+use blockraft_primitives::ChainSpec;
 use blockraft_storage::StateView;
+use pricing::lone_tip;
 use revm::{
     Database, DatabaseCommit, Inspector,
     bytecode::opcode::OpCode,
@@ -271,33 +273,6 @@ impl<'a> CallSimulation<'a> {
     /// Returns an error if the client has disconnected or the request has timed out.
     pub(crate) fn check_not_cancelled(&self) -> RpcResult<()> {
         if self.cancel.should_stop() { Err(evm_timeout_error()) } else { Ok(()) }
-    }
-
-    /// Returns the price per gas that a request's sender must be able to pay, or zero if it names
-    /// none. A tip without a fee cap is paid on top of the base fee.
-    pub(crate) fn required_fee_cap(&self, request: &TransactionRequest) -> U256 {
-        match lone_tip(request) {
-            Some(tip @ 1..) => U256::from(tip) + U256::from(self.env.block_env.basefee),
-            Some(0) | None => request_fee_cap(request),
-        }
-    }
-
-    /// Returns the gas limit of a request that names none.
-    fn default_gas(&mut self, request: &TransactionRequest) -> RpcResult<u64> {
-        let default = if self.call_rules.defaults_to_block_gas {
-            self.env.block_env.gas_limit
-        } else {
-            self.default_gas_max()
-        };
-        if lone_tip(request).is_none_or(|tip| tip == 0) {
-            return Ok(default);
-        }
-
-        // The node chooses both price and gas here, so the sender must be able to afford them.
-        let balance = self.account(request.from.unwrap_or_default())?.balance;
-        let available = balance.saturating_sub(request.value.unwrap_or_default());
-        let affordable: u64 = (available / self.required_fee_cap(request)).saturating_to();
-        Ok(default.min(affordable.max(VALUE_TRANSFER_GAS)))
     }
 
     /// Converts a request to an EVM transaction. As in geth, the gas limit defaults to the cap, and
@@ -706,15 +681,4 @@ pub fn halt_reason_text(reason: &HaltReason) -> String {
         | HaltReason::PrecompileErrorWithContext(_) => return reason.to_string(),
     }
     .to_owned()
-}
-
-/// Returns the tip of a request that names neither a fee cap nor a gas price.
-fn lone_tip(request: &TransactionRequest) -> Option<u128> {
-    let names_price = request.max_fee_per_gas.or(request.gas_price).is_some();
-    request.max_priority_fee_per_gas.filter(|_| !names_price)
-}
-
-/// Returns a request's fee cap or gas price, or zero if it names neither.
-fn request_fee_cap(request: &TransactionRequest) -> U256 {
-    U256::from(request.max_fee_per_gas.or(request.gas_price).unwrap_or(0))
 }

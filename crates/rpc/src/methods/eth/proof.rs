@@ -1,7 +1,7 @@
 //! `eth_getProof`: Merkle proofs of an account and its storage slots (EIP-1186).
 
 use crate::{
-    context::{RpcApi, block_id::StateAtBlock, workers::CancelToken},
+    context::{RpcApi, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         eth::state::parse_storage_slot,
@@ -15,8 +15,7 @@ use alloy_eips::BlockId;
 use alloy_primitives::{Address, U256};
 use alloy_rpc_types_eth::{EIP1186AccountProofResponse, EIP1186StorageProof};
 use alloy_serde::JsonStorageKey;
-use blockraft_primitives::{AccountProof, StateDiff, limits::RPC_PROOF_KEY_COUNT_MAX};
-use std::sync::Arc;
+use blockraft_primitives::{AccountProof, limits::RPC_PROOF_KEY_COUNT_MAX};
 
 /// The limit on the number of storage keys in `eth_getProof`.
 const PROOF_KEY_LIMIT: ParamListLimit = ParamListLimit {
@@ -101,21 +100,10 @@ fn prove_unsealed_state(
     let state = api.stored_or_pending_state_at(id)?;
     let block = state.stored_block_number();
     ensure_root_covers_loaded_accounts(api, block)?;
-    let changes = unsealed_changes(api, &state);
+    let changes = api.unsealed_changes(&state);
     Ok(api
         .backend
         .account_proof(block, changes.as_deref(), address, slots, &|| cancel.should_stop())?)
-}
-
-/// Returns the changes in a state that its newest stored block does not commit to: the edits of
-/// test methods, and the pending block.
-pub(super) fn unsealed_changes(api: &RpcApi, state: &StateAtBlock) -> Option<Arc<StateDiff>> {
-    let development = api.store.development_state();
-    let edits = development.account_edits_at_block(state.stored_block_number());
-    match (edits.map(|edits| edits.merged_diff()), &state.pending_diff) {
-        (Some(edits), Some(pending)) => Some(Arc::new(edits.merged_with_later(pending))),
-        (edits, pending) => edits.or_else(|| pending.clone()),
-    }
 }
 
 /// Fails if a load has given a block accounts that its state root does not cover.

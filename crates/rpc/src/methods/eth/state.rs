@@ -4,7 +4,6 @@ use crate::{
     context::{RpcApi, forked_state_reads::attach_current_trial, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        eth::proof::unsealed_changes,
         method_metadata::{
             RpcMethodProperties, UpstreamRpcRouting, proof_read_at_param, state_read_at_param,
         },
@@ -152,7 +151,7 @@ fn get_account(
     };
 
     // Other accounts have no effect on the storage root.
-    let changes = unsealed_changes(api, &state).map(|changes| {
+    let changes = api.unsealed_changes(&state).map(|changes| {
         let own = changes.accounts.iter().filter(|account| account.address == address);
         StateDiff { accounts: own.cloned().collect(), codes: Vec::new() }
     });

@@ -1,6 +1,6 @@
 //! Forecasts: simulations in the block that the leader would build next, after its system calls.
 
-use super::{CallSimulation, request_fee_cap};
+use super::{CallSimulation, pricing::request_fee_cap};
 use crate::{
     context::{RpcApi, call_database::system_calls::DeferredSystemCalls, workers::CancelToken},
     error::RpcResult,
