@@ -9,7 +9,7 @@ use crate::{
     test_node::TestNode,
 };
 use alloy_eips::eip7702::Authorization;
-use alloy_primitives::{B256, U256};
+use alloy_primitives::{Address, B256, U256};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_rpc::BlockParamLocation;
@@ -324,5 +324,28 @@ fn creation_that_cannot_pay_for_its_account_has_one_error_in_both_call_tracers()
     for tracer in ["callTracer", "erc7562Tracer"] {
         let frame = node.call("debug_traceTransaction", json!([hash, { "tracer": tracer }]));
         assert_eq!(frame["error"], "out of gas", "{tracer}");
+    }
+}
+
+#[test]
+fn request_with_only_a_tip_runs_within_a_small_balance() {
+    let sender = Address::repeat_byte(0x77);
+    for command in ["dev", "anvil"] {
+        let home = tempfile::tempdir().unwrap();
+        let node = start_node(home.path(), command);
+        let counter = node.deploy_estimated(COUNTER_CODE);
+        node.call("anvil_setBlockTimestampInterval", json!([1]));
+        node.call("anvil_setBalance", json!([sender, hex_quantity(1_000_000_000_000_000)]));
+        for tip in [0, 1_000_000_000] {
+            let call =
+                json!({ "from": sender, "to": counter, "maxPriorityFeePerGas": hex_quantity(tip) });
+            for method in call_methods() {
+                let outcome = run_call(&node, method, &call, &Value::Null, &Value::Null).unwrap();
+                // As in geth, a simulated transaction has a fee cap of zero unless it names one.
+                let is_valid = tip == 0 || method != "eth_simulateV1";
+                let case = format!("{command}, {method}, tip {tip}: {}", outcome.response_text);
+                assert_eq!(outcome.is_success, is_valid, "{case}");
+            }
+        }
     }
 }

@@ -1,8 +1,8 @@
-//! Tests that a proof after a load begins at the state root of its block's header, or is refused.
+//! Tests the reads of the trie and of the stored state after a load or an edit.
 
 use super::harness::{ALICE, hex_quantity, start_node};
 use crate::test_node::TestNode;
-use alloy_primitives::{Address, Bytes, hex, keccak256};
+use alloy_primitives::{Address, B256, Bytes, hex, keccak256};
 use serde_json::{Value, json};
 
 const LOADED: Address = Address::repeat_byte(0x5e);
@@ -22,6 +22,34 @@ fn assert_refused(node: &TestNode, tag: &str, case: &str) {
         let refusal = node.try_call("eth_getProof", json!([account, [], tag])).unwrap_err();
         assert!(refusal.contains("does not cover"), "{case}: {refusal}");
     }
+}
+
+#[test]
+fn edit_is_refused_in_a_proof_of_its_block_and_listed_with_the_next_one() {
+    let home = tempfile::tempdir().unwrap();
+    let node = start_node(home.path(), "dev");
+    let word = B256::with_last_byte;
+    node.call("anvil_setCode", json!([LOADED, "0x6001"]));
+    node.call("anvil_setStorageAt", json!([LOADED, "0x1", word(1)]));
+    assert_eq!(node.call("debug_codeByHash", json!([keccak256([0x60, 0x01])])), "0x6001");
+    node.call("evm_mine", json!([]));
+    node.call("anvil_setStorageAt", json!([LOADED, "0x1", word(0)]));
+    node.call("anvil_setStorageAt", json!([LOADED, "0x2", word(9)]));
+
+    for case in ["at the head", "below the head"] {
+        let refusal = node.try_call("eth_getProof", json!([LOADED, [], "0x1"])).unwrap_err();
+        assert!(refusal.contains("request the proof at the next block"), "{case}: {refusal}");
+        assert_proven(&node, &json!(ALICE), "0x1", case);
+        node.call("evm_mine", json!([]));
+    }
+    assert_proven(&node, &json!(LOADED), "0x2", "the next block");
+
+    let range =
+        node.call("debug_storageRangeAt", json!([node.block("0x2")["hash"], 0, LOADED, "0x", 9]));
+    let slots = json!({ keccak256(word(2)).to_string(): { "key": word(2), "value": word(9) } });
+    assert_eq!(range, json!({ "storage": slots, "nextKey": null }));
+    let modified = node.call("debug_getModifiedAccountsByNumber", json!([2]));
+    assert!(modified.as_array().unwrap().contains(&json!(LOADED)), "{modified}");
 }
 
 #[test]
