@@ -506,14 +506,14 @@ methods:
       - {name: Block, required: false, schema: {$ref: '#/components/schemas/BlockNumberOrTagOrHash'}}
     result: {name: Answer, schema: {type: boolean}}
   - name: ots_searchTransactionsAfter
-    summary: 'Transactions that involve an account in blocks above a number, the latest first. An index names the blocks. Calls from contracts count if the block changed the account or has a log of it, while its state is kept.'
+    summary: 'Transactions that involve an account in blocks above a number, the latest first. An index names the blocks. Calls from contracts count if the block changed the account or has a log of it. A page ends before a block that needs pruned history, and fails if it would begin there.'
     params:
       - {name: Address, required: true, schema: {$ref: '#/components/schemas/address'}}
       - {name: Block number, required: true, schema: {type: integer}}
       - {name: Page size, required: true, schema: {type: integer}}
     result: {name: Transactions, schema: {type: object}}
   - name: ots_searchTransactionsBefore
-    summary: 'Transactions that involve an account in blocks below a number (0: all), the latest first. An index names the blocks. Calls from contracts count if the block changed the account or has a log of it, while its state is kept.'
+    summary: 'Transactions that involve an account in blocks below a number (0: all), the latest first. An index names the blocks. Calls from contracts count if the block changed the account or has a log of it. A page ends before a block that needs pruned history, and fails if it would begin there.'
     params:
       - {name: Address, required: true, schema: {$ref: '#/components/schemas/address'}}
       - {name: Block number, required: true, schema: {type: integer}}
