@@ -1,7 +1,8 @@
 //! `blockraft-bench compare-anvil`: sends one workload to BlockRaFT and anvil alternately and
 //! reports the ratios. Hardhat's node is included if it is given.
 
-use crate::{
+use anyhow::{Context, ensure};
+use blockraft_harness::{
     child_process::{blockraft_binary, create_scratch_dir},
     funded_accounts::{DEV_ACCOUNT_COUNT, DEV_MNEMONIC},
     genesis::CHAIN_ID,
@@ -12,7 +13,6 @@ use crate::{
     workload_file::SignedWorkload,
     workload_sender::{SendWorkloadOptions, report::SendWorkloadReport, send_workload},
 };
-use anyhow::{Context, ensure};
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;

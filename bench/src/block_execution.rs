@@ -12,9 +12,9 @@ mod mainnet_blocks;
 mod report;
 mod synthetic_blocks;
 
-use crate::stdout::BenchOutputFormat;
 #[cfg(target_os = "linux")]
 use anyhow::Context;
+use blockraft_harness::stdout::BenchOutputFormat;
 use clap::{Args, ValueEnum};
 use report::ExecutionBenchReport;
 use std::path::PathBuf;

@@ -6,26 +6,28 @@ mod chain_filler;
 mod measured_node;
 mod report;
 
-use crate::{
+use alloy_primitives::{B256, U64, U256};
+use alloy_signer_local::PrivateKeySigner;
+use blockraft_harness::{
     child_process::{blockraft_binary, create_scratch_dir, ensure_port_free},
     funded_accounts::{self, DEV_ACCOUNT_COUNT},
     genesis::CHAIN_ID,
     local_cluster::RAFT_PORT_OFFSET,
-    node_launcher::LaunchedNode,
+    node_launcher::LaunchedProgram,
     stats::median,
     stdout::BenchOutputFormat,
     workload_file::SignedTx,
     workload_generator::{self, recipient_address},
 };
-use alloy_primitives::{B256, U64, U256};
-use alloy_signer_local::PrivateKeySigner;
 use blockraft_primitives::ClusterGenesis;
 use chain_filler::{
     RARE_LOG_CONTRACT, SLOT_WRITER_CONTRACT, SLOT_WRITER_GAS_LIMIT, SLOTS_PER_CALL,
     SyntheticBlockAppender, stored_chain_and_state_bytes,
 };
 use clap::Args;
-use measured_node::{MeasuredNodeConfig, TransactionLoadCost, median_cost};
+use measured_node::{
+    MeasuredNodeConfig, TransactionLoadCost, measure_load, median_call_ms, median_cost, memory_mib,
+};
 use rayon::prelude::*;
 use report::{
     ChainAgeBenchThreshold::{self, AtMost, RatioAtLeast, RatioAtMost},
@@ -257,7 +259,7 @@ impl ChainAgeBenchmark<'_> {
                 let transfers =
                     self.sign_transfers(chain, self.args.count, |n| n % AGED_CHAIN_RECIPIENT_COUNT);
                 let mut node = chain.node_config.start().await?;
-                aged.load_costs.push(node.measure_load(transfers).await?);
+                aged.load_costs.push(measure_load(&mut node, transfers).await?);
                 node.stop()?;
             }
         }
@@ -288,15 +290,16 @@ impl ChainAgeBenchmark<'_> {
         node.stop()?;
         let mut node = node_config.start().await?;
         let receipt_read_ms =
-            node.median_call_ms("eth_getTransactionReceipt", hashes, Value::is_object).await?;
+            median_call_ms(&mut node, "eth_getTransactionReceipt", hashes, Value::is_object)
+                .await?;
         let pages =
             (0..READ_SAMPLE_COUNT).map(|call| json!([recipient_address(0, call * 1_111), 0, 25]));
         let has_txs = |page: &Value| page["txs"][0].is_object();
         let transaction_page_read_ms =
-            node.median_call_ms("ots_searchTransactionsBefore", pages, has_txs).await?;
+            median_call_ms(&mut node, "ots_searchTransactionsBefore", pages, has_txs).await?;
         let queries = blocks.map(|_| json!([{"fromBlock": "0x0", "address": RARE_LOG_CONTRACT}]));
         let is_rare = |logs: &Value| logs[0]["transactionHash"] == json!(rare_log_tx_hash);
-        let rare_log_read_ms = node.median_call_ms("eth_getLogs", queries, is_rare).await?;
+        let rare_log_read_ms = median_call_ms(&mut node, "eth_getLogs", queries, is_rare).await?;
         node.stop()?;
         let aged = ChainAgeMeasurements {
             load_costs: Vec::new(),
@@ -362,14 +365,14 @@ impl ChainAgeBenchmark<'_> {
         &self,
         chain: &mut PrefilledChain,
         grown: &mut StateSizeMeasurements,
-    ) -> anyhow::Result<LaunchedNode> {
+    ) -> anyhow::Result<LaunchedProgram> {
         let count = self.args.count;
         let accounts = chain.recipient_count;
         let to_known = self.sign_transfers(chain, count, |number| number % accounts);
         let to_new = self.sign_transfers_to_new_accounts(chain, count);
         let mut node = chain.node_config.start().await?;
-        grown.first_load_costs.push(node.measure_load(to_known).await?);
-        grown.new_account_load_costs.push(node.measure_load(to_new).await?);
+        grown.first_load_costs.push(measure_load(&mut node, to_known).await?);
+        grown.new_account_load_costs.push(measure_load(&mut node, to_new).await?);
         Ok(node)
     }
 
@@ -378,7 +381,7 @@ impl ChainAgeBenchmark<'_> {
     async fn measure_operations(
         &self,
         chain: &mut PrefilledChain,
-        mut node: LaunchedNode,
+        mut node: LaunchedProgram,
         grown: &mut StateSizeMeasurements,
     ) -> anyhow::Result<()> {
         let mut proof_ms = Vec::new();
@@ -388,13 +391,18 @@ impl ChainAgeBenchmark<'_> {
                 [],
                 U64::from(fetch_head_number(&mut node).await?)
             ])];
-            node.measure_load(self.sign_transfers_to_new_accounts(chain, KEYS_CHANGED_SINCE_PROOF))
-                .await?;
-            proof_ms.push(node.median_call_ms("eth_getProof", proof, Value::is_object).await?);
+            measure_load(
+                &mut node,
+                self.sign_transfers_to_new_accounts(chain, KEYS_CHANGED_SINCE_PROOF),
+            )
+            .await?;
+            proof_ms
+                .push(median_call_ms(&mut node, "eth_getProof", proof, Value::is_object).await?);
         }
         grown.proof_ms = median(proof_ms);
         // A proof has flushed the trie's table; the start after the kill must not profit from that.
-        node.measure_load(self.sign_transfers_to_new_accounts(chain, self.args.count)).await?;
+        measure_load(&mut node, self.sign_transfers_to_new_accounts(chain, self.args.count))
+            .await?;
         node.process.kill()?;
         let node = chain.node_config.start().await?;
         grown.startup_after_kill_s = node.startup_time.as_secs_f64();
@@ -404,10 +412,13 @@ impl ChainAgeBenchmark<'_> {
 
         self.format.print_progress(format_args!("  two backups"));
         let first_backup = chain.node_config.save_incremental_backup()?;
-        node.measure_load(self.sign_transfers_to_new_accounts(
-            chain,
-            (chain.recipient_count + chain.signed_transfer_count) / 100,
-        ))
+        measure_load(
+            &mut node,
+            self.sign_transfers_to_new_accounts(
+                chain,
+                (chain.recipient_count + chain.signed_transfer_count) / 100,
+            ),
+        )
         .await?;
         grown.incremental_backup_percent =
             100.0 * chain.node_config.save_incremental_backup()? as f64 / first_backup as f64;
@@ -418,8 +429,8 @@ impl ChainAgeBenchmark<'_> {
             ..chain.node_config.clone()
         };
         let mut node = limited_config.start().await?;
-        node.measure_load(self.sign_slot_writer_calls(chain.recipient_count / 2)).await?;
-        grown.memory_mib = node.memory_mib()?;
+        measure_load(&mut node, self.sign_slot_writer_calls(chain.recipient_count / 2)).await?;
+        grown.memory_mib = memory_mib(&node)?;
         node.stop()
     }
 
@@ -507,6 +518,6 @@ impl ChainAgeBenchmark<'_> {
     }
 }
 
-async fn fetch_head_number(node: &mut LaunchedNode) -> anyhow::Result<u64> {
+async fn fetch_head_number(node: &mut LaunchedProgram) -> anyhow::Result<u64> {
     Ok(node.client.call::<U64>("eth_blockNumber", json!([])).await?.to())
 }

@@ -9,7 +9,9 @@ mod run_result;
 mod schedule;
 pub(crate) mod workloads;
 
-use crate::{
+use alloy_primitives::keccak256;
+use anyhow::{Context, bail, ensure};
+use blockraft_harness::{
     child_process::check_baseline_binary,
     cluster_harness::{
         CLUSTER_SETTLE_TIMEOUT, CpuQuotaArgs, ScenarioCluster, ScenarioCpuQuotas, ScenarioRunner,
@@ -21,8 +23,6 @@ use crate::{
     workload_file::SignedWorkload,
     workload_sender::{SendWorkloadOptions, send_workload, send_workload_then},
 };
-use alloy_primitives::keccak256;
-use anyhow::{Context, bail, ensure};
 use clap::Args;
 use nix::time::ClockId;
 use report::{ClusterScalingReport, CpuSpeedCalibration};

@@ -3,14 +3,14 @@
 
 mod report;
 
-use crate::{
+use anyhow::Context;
+use blockraft_harness::{
     child_process::{blockraft_binary, create_scratch_dir},
     cluster_harness::{ScenarioRunner, background_load::BackgroundTxLoad},
     local_cluster::{LocalCluster, LocalClusterConfig},
     stats::SampleSpread,
     stdout::BenchOutputFormat,
 };
-use anyhow::Context;
 use clap::Args;
 use report::{FailoverReport, FailoverRound};
 use std::{

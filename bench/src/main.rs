@@ -7,42 +7,26 @@
 
 mod anvil_comparison;
 mod block_execution;
-mod chain_agreement;
 mod chain_growth;
-mod chaos;
-mod child_process;
-mod cluster_harness;
 mod cluster_scaling;
-mod cpu_time;
 mod failover;
-mod funded_accounts;
-mod genesis;
-mod http_client;
-mod local_cluster;
-mod node_launcher;
 mod page_cache;
 mod paper_experiments;
 mod performance_targets;
-mod predeploys;
 mod proxy_latency;
-mod rpc;
 mod rpc_reads;
 mod sender_recovery;
 mod soak;
 mod speed_comparison;
-mod stats;
-mod stdout;
 mod steady_load;
 mod straggler;
-mod text_table;
 mod wallet_traffic;
-mod workload_file;
-mod workload_generator;
-mod workload_sender;
 
+use blockraft_harness::{
+    child_process, genesis, stdout::BenchOutputFormat, workload_generator, workload_sender,
+};
 use clap::{Parser, Subcommand};
 use std::process::ExitCode;
-use stdout::BenchOutputFormat;
 
 /// The same allocator as the node's, so that measurements are comparable.
 #[global_allocator]
@@ -77,7 +61,7 @@ enum BenchCommand {
     Address(proxy_latency::ClusterAddressBenchArgs),
     /// Inject crashes, partitions, disk faults and clock jumps under load, and check the cluster's
     /// guarantees.
-    Chaos(chaos::ChaosArgs),
+    Chaos(blockraft_chaos::ChaosArgs),
     /// Compare the throughput of cluster sizes, with the same CPU quota for every node.
     Scale(cluster_scaling::ClusterScalingBenchArgs),
     /// Measure the payments a second, latency and stale reads of many independent wallets.
@@ -138,7 +122,7 @@ fn run(cli: &BenchCli) -> anyhow::Result<bool> {
         BenchCommand::Load(args) => block_on(steady_load::run(args, cli.output)),
         BenchCommand::Failover(args) => block_on(failover::run(args, cli.output)),
         BenchCommand::Address(args) => block_on(proxy_latency::run(args, cli.output)),
-        BenchCommand::Chaos(args) => block_on(chaos::run(args, cli.output)),
+        BenchCommand::Chaos(args) => block_on(blockraft_chaos::run(args, cli.output)),
         BenchCommand::Scale(args) => block_on(cluster_scaling::run(args, cli.output)),
         BenchCommand::Wallets(args) => block_on(wallet_traffic::run(args, cli.output)),
         BenchCommand::Speed(args) => block_on(speed_comparison::run(args, cli.output)),

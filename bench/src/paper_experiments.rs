@@ -21,7 +21,9 @@ mod summary_table;
 mod svg_plot;
 mod system_under_test;
 
-use crate::{
+use alloy_primitives::Address;
+use anyhow::{Context, anyhow, ensure};
+use blockraft_harness::{
     child_process::{blockraft_binary, program_version},
     cluster_harness::cgroup::{CPU_QUOTA_PERIOD_US, CgroupTree},
     http_client::HttpEndpoint,
@@ -33,8 +35,6 @@ use crate::{
         },
     },
 };
-use alloy_primitives::Address;
-use anyhow::{Context, anyhow, ensure};
 use clap::{Args, ValueEnum, value_parser};
 use duration_estimates::estimate_point_seconds;
 use experiment_session::{BenchmarkBlockParams, ExperimentContext};

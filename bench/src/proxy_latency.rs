@@ -1,7 +1,9 @@
 //! `blockraft-bench address`: measures the latency that the cluster address (a proxy in front of
 //! all members) adds, and how long requests and subscriptions stall when the serving member fails.
 
-use crate::{
+use alloy_primitives::{Address, U64};
+use anyhow::{Context, ensure};
+use blockraft_harness::{
     child_process::{blockraft_binary, create_scratch_dir, ensure_port_free},
     cluster_harness::{CLUSTER_SETTLE_TIMEOUT, ScenarioReport, ScenarioRunner},
     http_client::HttpEndpoint,
@@ -11,8 +13,6 @@ use crate::{
     stats::median,
     stdout::BenchOutputFormat,
 };
-use alloy_primitives::{Address, U64};
-use anyhow::{Context, ensure};
 use clap::{Args, value_parser};
 use jsonrpsee::{
     core::client::{Subscription, SubscriptionClientT},

@@ -8,14 +8,14 @@ mod measured_node;
 mod report;
 mod rpc_cases;
 
-use crate::{
+use anyhow::Context;
+use blockraft_harness::{
     child_process::{blockraft_binary, create_scratch_dir},
     cluster_harness::ScenarioRunner,
     stdout::BenchOutputFormat,
     workload_file::SignedWorkload,
     workload_generator::{GenerateWorkloadArgs, WorkloadKind, generate_workload},
 };
-use anyhow::Context;
 use clap::{Args, value_parser};
 use measured_node::ReadBenchNode;
 use report::ReadCostReport;

@@ -1,17 +1,15 @@
 //! `blockraft-bench recovery`: compares batched sender recovery with libsecp256k1, which recovers
 //! one signature at a time. Both are measured in the same run.
 
-use crate::{
-    cpu_time::measure_seconds,
-    performance_targets::{BenchmarkThresholds, NO_BOUNDS, lower_bounds},
-    stdout::BenchOutputFormat,
-    text_table::TableLayout,
-};
+use crate::performance_targets::{BenchmarkThresholds, NO_BOUNDS, lower_bounds};
 use alloy_primitives::{B256, keccak256};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use anyhow::ensure;
 use blockraft_ecrecover::{SignatureRecoverer, SignedHash};
+use blockraft_harness::{
+    cpu_time::measure_seconds, stdout::BenchOutputFormat, text_table::TableLayout,
+};
 use clap::Args;
 use nix::time::ClockId;
 use serde::Serialize;

@@ -4,7 +4,8 @@
 mod background_clients;
 mod report;
 
-use crate::{
+use anyhow::{Context, ensure};
+use blockraft_harness::{
     chain_agreement,
     child_process::{blockraft_binary, create_scratch_dir},
     cluster_harness::metrics_scraper,
@@ -16,7 +17,6 @@ use crate::{
     },
     workload_sender::{SendWorkloadOptions, send_workload},
 };
-use anyhow::{Context, ensure};
 use clap::{Args, value_parser};
 use report::{ClusterResourceSample, SoakReport};
 use std::{

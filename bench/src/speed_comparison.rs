@@ -9,16 +9,16 @@ mod serial_lanes;
 mod thread_usage;
 mod workload_measurements;
 
-use crate::{
+use crate::cluster_scaling::workloads::{ClusterScalingWorkload, PreparedWorkload};
+use anyhow::Context;
+use blockraft_harness::{
     child_process::{blockraft_binary, check_baseline_binary, create_scratch_dir},
     cluster_harness::ScenarioRunner,
-    cluster_scaling::workloads::{ClusterScalingWorkload, PreparedWorkload},
     genesis::genesis_without_blobs,
     stdout::BenchOutputFormat,
     workload_file::SignedWorkload,
     workload_generator::{WorkloadKind, realistic_traffic::TxTrafficKind},
 };
-use anyhow::Context;
 use clap::{Args, ValueEnum, value_parser};
 use compared_programs::{BenchmarkedProgram, BenchmarkedProgramRole};
 use report::{SpeedBenchOutcome, SpeedBenchSample, SpeedBenchSummary, SpeedReport};

@@ -1,7 +1,10 @@
 //! `blockraft-bench load`: sends transfers at a steady rate until it is stopped, so that the live
 //! page, a dashboard or a failure drill has activity to show.
 
-use crate::{
+use alloy_primitives::U64;
+use alloy_signer_local::PrivateKeySigner;
+use anyhow::ensure;
+use blockraft_harness::{
     funded_accounts::{DEV_ACCOUNT_COUNT, workload_senders},
     http_client::HttpEndpoint,
     stdout::BenchOutputFormat,
@@ -14,9 +17,6 @@ use crate::{
         submit_load,
     },
 };
-use alloy_primitives::U64;
-use alloy_signer_local::PrivateKeySigner;
-use anyhow::ensure;
 use clap::Args;
 use serde_json::json;
 use std::{

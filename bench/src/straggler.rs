@@ -2,7 +2,8 @@
 
 mod report;
 
-use crate::{
+use anyhow::{Context, ensure};
+use blockraft_harness::{
     cluster_harness::{
         CLUSTER_SETTLE_TIMEOUT, CpuQuotaArgs, ScenarioCluster, ScenarioCpuQuotas, ScenarioRunner,
         metrics_scraper, verify_chain_agreement,
@@ -13,7 +14,6 @@ use crate::{
     workload_generator::{GenerateWorkloadArgs, WorkloadKind, generate_workload},
     workload_sender::{SendWorkloadOptions, send_workload},
 };
-use anyhow::{Context, ensure};
 use clap::Args;
 use report::{StragglerPhase, StragglerPhaseReport, StragglerReport, WorkUnitCounts};
 

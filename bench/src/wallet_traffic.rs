@@ -6,7 +6,8 @@ mod payment_plan;
 mod report;
 mod wallet;
 
-use crate::{
+use anyhow::{Context, ensure};
+use blockraft_harness::{
     cluster_harness::{
         CLUSTER_SETTLE_TIMEOUT, CpuQuotaArgs, ScenarioCluster, ScenarioCpuQuotas, ScenarioRunner,
         verify_chain_agreement,
@@ -18,7 +19,6 @@ use crate::{
     workload_generator::FUNDED_ACCOUNT_COUNT,
     workload_sender::report::LatencyPercentiles,
 };
-use anyhow::{Context, ensure};
 use clap::{Args, value_parser};
 use library::WalletLibrary;
 use payment_plan::{PaymentPlan, WalletWorkload};

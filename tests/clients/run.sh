@@ -187,7 +187,7 @@ install_contracts() {
         (cd "$staging" && tar -xzf "$(npm pack --loglevel=error --ignore-scripts "$package")" && mv -T package "$folder") || true
         rm -rf "$staging"
         [ -d "$folder" ] || unavailable "npm pack $package failed"
-    done < <(sed -n 's/^const .*_PACKAGE: &str = "\(.*\)";$/\1/p' "$root/bench/src/workload_generator/realistic_traffic/npm_artifacts.rs")
+    done < <(sed -n 's/^const .*_PACKAGE: &str = "\(.*\)";$/\1/p' "$root/bench/harness/src/workload_generator/realistic_traffic/npm_artifacts.rs")
 }
 
 # Hardhat's sample project, with the parts of its toolbox that the tests use, and the compiler of the npm package solc.

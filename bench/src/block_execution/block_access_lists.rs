@@ -5,16 +5,13 @@ use super::{
     block_workloads::{BlockWorkload, BlockWorkloadBuilder},
     report::ExecutionBenchReport,
 };
-use crate::{
-    cpu_time::clock_seconds,
-    performance_targets::{lower_bounds, upper_bounds},
-    stats::SampleSpread,
-};
+use crate::performance_targets::{lower_bounds, upper_bounds};
 use anyhow::{Context, ensure};
 use blockraft_execution::{
     BalExecutableBlock, BlockBuildInput, ExecutionOptions, build_block_parallel,
     execute_block_parallel,
 };
+use blockraft_harness::{cpu_time::clock_seconds, stats::SampleSpread};
 use blockraft_primitives::{AccountChange, AccountDiff, SlotChange, StateDiff};
 use blockraft_trie::StateTrie;
 use nix::time::ClockId;

@@ -4,7 +4,7 @@
 //! The heavy call is a swap in `bin/cli/contracts/Pool.sol`: some 24 reads and 10 writes of
 //! storage, two tokens moved, and the arithmetic of a concentrated-liquidity exchange.
 
-use crate::{predeploys::predeploys, sender_recovery::sample_signed_hash};
+use crate::sender_recovery::sample_signed_hash;
 use alloy_consensus::{
     Header, Sealable, Sealed, SignableTransaction, Transaction as _, TxEip1559,
     transaction::Recovered,
@@ -17,6 +17,7 @@ use alloy_sol_types::{SolCall, SolValue, sol};
 use anyhow::{Context, ensure};
 use blockraft_ecrecover::SignedHash;
 use blockraft_execution::{BlockAttributes, BlockExecutionInput, build_block, evm_env};
+use blockraft_harness::predeploys::predeploys;
 use blockraft_primitives::{
     Account, ChainSpec, MemoryState, Receipt, Transaction, fixture_network_config,
 };

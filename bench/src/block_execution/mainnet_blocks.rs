@@ -1,12 +1,9 @@
 //! Measurements on real blocks. They use `blockraft replay`, which also verifies the results.
 
 use super::{ExecutionBenchArgs, report::ExecutionBenchReport};
-use crate::{
-    child_process::blockraft_binary,
-    performance_targets::{NO_BOUNDS, lower_bounds},
-    stats::SampleSpread,
-};
+use crate::performance_targets::{NO_BOUNDS, lower_bounds};
 use anyhow::{Context, ensure};
+use blockraft_harness::{child_process::blockraft_binary, stats::SampleSpread};
 use blockraft_primitives::DecompressingReader;
 use serde::Deserialize;
 use std::{

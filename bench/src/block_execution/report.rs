@@ -1,8 +1,7 @@
 //! The report table: ratios with their spread and required bounds.
 
-use crate::{
-    performance_targets::BenchmarkThresholds, stats::SampleSpread, text_table::TableLayout,
-};
+use crate::performance_targets::BenchmarkThresholds;
+use blockraft_harness::{stats::SampleSpread, text_table::TableLayout};
 use serde::Serialize;
 use std::fmt;
 

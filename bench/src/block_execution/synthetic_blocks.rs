@@ -4,11 +4,7 @@ use super::{
     block_workloads::{BlockWorkload, BlockWorkloadBuilder},
     report::ExecutionBenchReport,
 };
-use crate::{
-    cpu_time::{clock_seconds, measure_seconds},
-    performance_targets::{NO_BOUNDS, lower_bounds, upper_bounds},
-    stats::SampleSpread,
-};
+use crate::performance_targets::{NO_BOUNDS, lower_bounds, upper_bounds};
 use alloy_eips::eip7002::WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS;
 use alloy_evm::EvmEnv;
 use alloy_primitives::{Address, B256, Bytes, U256};
@@ -17,6 +13,10 @@ use blockraft_execution::{
     ExecutedBlock, ExecutionOptions, ParallelExecutionResult, RevmBaselineOutput,
     RevmBaselineState, SpeculativeTxOutcome, decode_tx_outcomes, encode_tx_outcomes, execute_block,
     execute_block_parallel, execute_tx_subset,
+};
+use blockraft_harness::{
+    cpu_time::{clock_seconds, measure_seconds},
+    stats::SampleSpread,
 };
 use blockraft_primitives::{Account, MemoryState, Receipt, StateReadError, StateReader};
 use blockraft_validation::receipts_root_and_bloom;

@@ -2,15 +2,16 @@
 
 use super::{
     ChainAgeBenchmark, chain_filler,
-    measured_node::{MeasuredNodeConfig, TransactionLoadCost},
+    measured_node::{MeasuredNodeConfig, TransactionLoadCost, measure_load},
     report::{ChainAgeBenchThreshold, ChainAgeReport},
 };
-use crate::{
-    cluster_harness::cgroup::CgroupTree, genesis::CHAIN_ID, page_cache, workload_file::SignedTx,
-    workload_generator,
-};
+use crate::page_cache;
 use alloy_primitives::{Address, U256, keccak256};
 use anyhow::{Context, ensure};
+use blockraft_harness::{
+    cluster_harness::cgroup::CgroupTree, genesis::CHAIN_ID, workload_file::SignedTx,
+    workload_generator,
+};
 use rayon::prelude::*;
 use serde_json::{Value, json};
 use std::{
@@ -73,7 +74,7 @@ impl ChainAgeBenchmark<'_> {
         page_cache::evict_folder(&config.datadir)?;
         let config = MeasuredNodeConfig { cgroup: Some(cgroup), ..config };
         let mut node = config.start().await?;
-        let cost = node.measure_load(self.sign_slot_updates(slots)).await?;
+        let cost = measure_load(&mut node, self.sign_slot_updates(slots)).await?;
         node.stop()?;
         fs::remove_dir_all(&config.datadir)?;
         Ok(cost)

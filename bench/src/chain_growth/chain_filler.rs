@@ -1,15 +1,15 @@
 //! Fills a data directory without a node: blocks are executed and hashed as usual, but their
 //! transactions carry random bytes for signatures, and no Raft log is written.
 
-use crate::{
-    genesis::{self, CHAIN_ID},
-    stdout::BenchOutputFormat,
-    workload_generator::recipient_address,
-};
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope, transaction::Recovered};
 use alloy_primitives::{Address, B256, Bytes, Signature, TxKind, U256, keccak256};
 use anyhow::ensure;
 use blockraft_execution::{BlockAttributes, build_block};
+use blockraft_harness::{
+    genesis::{self, CHAIN_ID},
+    stdout::BenchOutputFormat,
+    workload_generator::recipient_address,
+};
 use blockraft_primitives::{ClusterGenesis, Transaction};
 use blockraft_storage::{
     MaintenanceStore, SegmentSealPolicy, StateMachineUpdate, Store, StoreOptions,

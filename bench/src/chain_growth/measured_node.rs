@@ -1,15 +1,15 @@
 //! Runs one node on a pre-filled data directory and measures it.
 
-use crate::{
+use crate::page_cache::list_files_recursively;
+use anyhow::{Context, ensure};
+use blockraft_harness::{
     cluster_harness::cgroup::Cgroup,
     local_cluster::{RAFT_PORT_OFFSET, command_in_cgroups},
-    node_launcher::{LaunchedNode, NodeLauncher, ReadinessProbe},
-    page_cache::list_files_recursively,
+    node_launcher::{LaunchedProgram, NodeLauncher, ReadinessProbe},
     stats::median,
     workload_file::{SignedTx, SignedWorkload},
     workload_sender::{self, SendWorkloadOptions},
 };
-use anyhow::{Context, ensure};
 use procfs_core::{
     FromRead,
     process::{Io, Status},
@@ -62,7 +62,7 @@ pub(super) fn median_cost(costs: &[TransactionLoadCost]) -> TransactionLoadCost 
 }
 
 impl MeasuredNodeConfig {
-    pub(super) async fn start(&self) -> anyhow::Result<LaunchedNode> {
+    pub(super) async fn start(&self) -> anyhow::Result<LaunchedProgram> {
         let [rpc, raft] =
             [0, RAFT_PORT_OFFSET].map(|offset| format!("127.0.0.1:{}", self.port + offset));
         let cgroup_file = self.cgroup.as_ref().map(Cgroup::procs_file);
@@ -89,73 +89,70 @@ impl MeasuredNodeConfig {
     }
 }
 
-/// Measurements of a running node's resource use.
-impl LaunchedNode {
-    /// Sends transactions in batches and waits until they are on the node's disk.
-    pub(super) async fn measure_load(
-        &mut self,
-        transactions: Vec<SignedTx>,
-    ) -> anyhow::Result<TransactionLoadCost> {
-        let pid = self.process.pid();
-        let count = transactions.len() as f64;
-        let resource_usage = || {
-            anyhow::Ok((
-                crate::cpu_time::process_cpu_ms(pid)?,
-                Io::from_file(format!("/proc/{pid}/io"))?.wchar,
-            ))
-        };
-        let options = SendWorkloadOptions {
-            connections: 20,
-            batch: 100,
-            tps: None,
-            timeout: 1800,
-            sample: Some(10),
-            poll_ms: 20,
-        };
-        let endpoints = [self.client.endpoint().clone()];
-        let before = resource_usage()?;
-        let report = workload_sender::send_workload(
-            SignedWorkload::new(transactions)?,
-            &endpoints,
-            &options,
-            &[],
-        )
-        .await?;
-        ensure!(
-            report.all_succeeded_once(),
-            "some transactions of the load test did not succeed:\n{report}"
-        );
-        tokio::time::sleep(PERSIST_DELAY).await;
-        let after = resource_usage()?;
-        Ok(TransactionLoadCost {
-            txs_per_second: report.included_per_s,
-            cpu_us_per_tx: (after.0 - before.0) as f64 * 1e3 / count,
-            written_bytes_per_tx: (after.1 - before.1) as f64 / count,
-        })
-    }
+/// Sends transactions in batches and waits until they are on the node's disk.
+pub(super) async fn measure_load(
+    node: &mut LaunchedProgram,
+    transactions: Vec<SignedTx>,
+) -> anyhow::Result<TransactionLoadCost> {
+    let pid = node.process.pid();
+    let count = transactions.len() as f64;
+    let resource_usage = || {
+        anyhow::Ok((
+            blockraft_harness::cpu_time::process_cpu_ms(pid)?,
+            Io::from_file(format!("/proc/{pid}/io"))?.wchar,
+        ))
+    };
+    let options = SendWorkloadOptions {
+        connections: 20,
+        batch: 100,
+        tps: None,
+        timeout: 1800,
+        sample: Some(10),
+        poll_ms: 20,
+    };
+    let endpoints = [node.client.endpoint().clone()];
+    let before = resource_usage()?;
+    let report = workload_sender::send_workload(
+        SignedWorkload::new(transactions)?,
+        &endpoints,
+        &options,
+        &[],
+    )
+    .await?;
+    ensure!(
+        report.all_succeeded_once(),
+        "some transactions of the load test did not succeed:\n{report}"
+    );
+    tokio::time::sleep(PERSIST_DELAY).await;
+    let after = resource_usage()?;
+    Ok(TransactionLoadCost {
+        txs_per_second: report.included_per_s,
+        cpu_us_per_tx: (after.0 - before.0) as f64 * 1e3 / count,
+        written_bytes_per_tx: (after.1 - before.1) as f64 / count,
+    })
+}
 
-    /// Returns the median latency of RPC calls, in milliseconds. `is_expected` checks each result.
-    pub(super) async fn median_call_ms(
-        &mut self,
-        method: &str,
-        calls: impl IntoIterator<Item = Value>,
-        is_expected: impl Fn(&Value) -> bool,
-    ) -> anyhow::Result<f64> {
-        let mut times = Vec::new();
-        for params in calls {
-            let started_at = Instant::now();
-            let result: Value = self.client.call(method, params).await?;
-            times.push(started_at.elapsed().as_secs_f64() * 1e3);
-            ensure!(is_expected(&result), "{method} returned an unexpected result: {result}");
-        }
-        Ok(median(times))
+/// Returns the median latency of RPC calls, in milliseconds. `is_expected` checks each result.
+pub(super) async fn median_call_ms(
+    node: &mut LaunchedProgram,
+    method: &str,
+    calls: impl IntoIterator<Item = Value>,
+    is_expected: impl Fn(&Value) -> bool,
+) -> anyhow::Result<f64> {
+    let mut times = Vec::new();
+    for params in calls {
+        let started_at = Instant::now();
+        let result: Value = node.client.call(method, params).await?;
+        times.push(started_at.elapsed().as_secs_f64() * 1e3);
+        ensure!(is_expected(&result), "{method} returned an unexpected result: {result}");
     }
+    Ok(median(times))
+}
 
-    /// Returns the node's resident memory without memory-mapped files, in MiB.
-    pub(super) fn memory_mib(&self) -> anyhow::Result<f64> {
-        let status = Status::from_file(format!("/proc/{}/status", self.process.pid()))?;
-        Ok(status.rssanon.context("the kernel does not report RssAnon")? as f64 / 1024.0)
-    }
+/// Returns a node's resident memory without memory-mapped files, in MiB.
+pub(super) fn memory_mib(node: &LaunchedProgram) -> anyhow::Result<f64> {
+    let status = Status::from_file(format!("/proc/{}/status", node.process.pid()))?;
+    Ok(status.rssanon.context("the kernel does not report RssAnon")? as f64 / 1024.0)
 }
 
 /// Returns the files in a folder and below it, with their sizes.

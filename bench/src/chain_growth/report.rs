@@ -1,6 +1,6 @@
 //! The table of `blockraft-bench age`.
 
-use crate::text_table::TableLayout;
+use blockraft_harness::text_table::TableLayout;
 use serde::Serialize;
 use std::fmt;
 

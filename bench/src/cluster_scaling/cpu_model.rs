@@ -3,7 +3,7 @@
 //! A transaction has divisible work D, work F that every follower repeats, and the leader's own
 //! work L, which includes F. The busiest of N members needs `max((D + L + (N - 1) F) / N, L)`.
 
-use crate::text_table::{TableColumn, TableLayout};
+use blockraft_harness::text_table::{TableColumn, TableLayout};
 use serde::Serialize;
 
 /// The share of executions on followers below which the leader's saving is mostly noise.

@@ -1,6 +1,6 @@
 //! Ratios of throughput between runs of the same group, which are neighbours in time.
 
-use crate::stats::{SampleSpread, median};
+use blockraft_harness::stats::{SampleSpread, median};
 use serde::Serialize;
 use std::fmt;
 

@@ -4,7 +4,7 @@ use super::{
     paired_ratio::{SPEED_DRIFT_PERCENT_MAX, speed_drift_percent},
     run_result::ClusterScalingRunResult,
 };
-use crate::{
+use blockraft_harness::{
     stats::SampleSpread,
     text_table::{TableColumn, TableLayout},
 };

@@ -6,7 +6,7 @@ use super::{
     program_comparison::ProgramComparison,
     run_result::ClusterScalingRunResult,
 };
-use crate::{
+use blockraft_harness::{
     cluster_harness::ScenarioReport,
     stats,
     text_table::{TableColumn, TableLayout},

@@ -154,7 +154,7 @@ impl fmt::Display for ClusterScalingRunConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload_generator::{WorkloadKind, realistic_traffic::TxTrafficKind};
+    use blockraft_harness::workload_generator::{WorkloadKind, realistic_traffic::TxTrafficKind};
 
     const REAL: ClusterScalingWorkload = ClusterScalingWorkload::Real(TxTrafficKind::Aave);
     const SYNTHETIC: ClusterScalingWorkload =

@@ -1,6 +1,7 @@
 //! The values of `--workloads`.
 
-use crate::{
+use anyhow::ensure;
+use blockraft_harness::{
     cluster_harness::sealing::{SIZE_SAMPLE_TX_COUNT, StoredTxSize},
     stdout::BenchOutputFormat,
     workload_generator::{
@@ -8,7 +9,6 @@ use crate::{
         realistic_traffic::{GeneratedTraffic, TxTrafficKind},
     },
 };
-use anyhow::ensure;
 use clap::{ValueEnum, builder::PossibleValue};
 use std::{collections::BTreeMap, fmt, sync::LazyLock};
 

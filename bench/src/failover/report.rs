@@ -1,6 +1,6 @@
 //! The report of a failover run.
 
-use crate::cluster_harness::{ScenarioReport, background_load::BackgroundTxLoadReport};
+use blockraft_harness::cluster_harness::{ScenarioReport, background_load::BackgroundTxLoadReport};
 use serde::Serialize;
 use std::fmt;
 

@@ -1,7 +1,9 @@
 //! Controls a cluster's members over JSON-RPC. They are either child processes or an external
 //! cluster.
 
-use crate::{
+use alloy_primitives::B256;
+use anyhow::{Context, bail, ensure};
+use blockraft_harness::{
     cluster_harness::cgroup::Cgroup,
     cpu_time::precise_cpu_ms,
     http_client::HttpEndpoint,
@@ -13,8 +15,6 @@ use crate::{
         submit_load,
     },
 };
-use alloy_primitives::B256;
-use anyhow::{Context, bail, ensure};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,

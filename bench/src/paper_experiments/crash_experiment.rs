@@ -10,10 +10,10 @@ use super::{
     parameter_sweeps::{add_busiest_cpu_series, add_serial_series, describe_cpu_allocation},
     system_under_test::{BlockMeasurement, BlockMeasurementLevel, CrashPlan},
 };
-use crate::{
+use anyhow::{Context, bail};
+use blockraft_harness::{
     stats::median, text_table::format_three_digits, workload_generator::DEFAULT_CONFLICT_PERCENT,
 };
-use anyhow::{Context, bail};
 use std::time::Duration;
 
 /// Maximum number of members that are killed at once.

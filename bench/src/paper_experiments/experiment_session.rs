@@ -9,7 +9,10 @@ use super::{
     serial_reference::SerialExecutionOracle,
     system_under_test::{BlockMeasurement, BlockMeasurementLevel, SystemUnderTest},
 };
-use crate::{
+use alloy_primitives::{Address, B256, U64, U256, keccak256};
+use alloy_signer_local::PrivateKeySigner;
+use anyhow::Context;
+use blockraft_harness::{
     cluster_harness::{self, cgroup::CgroupTree},
     genesis::{CHAIN_ID, genesis_without_blobs},
     local_cluster::LocalClusterConfig,
@@ -22,9 +25,6 @@ use crate::{
         wallet_voting_calls::WorkloadContractVariant,
     },
 };
-use alloy_primitives::{Address, B256, U64, U256, keccak256};
-use alloy_signer_local::PrivateKeySigner;
-use anyhow::Context;
 use rayon::prelude::*;
 use serde_json::json;
 use std::{fs, path::Path};

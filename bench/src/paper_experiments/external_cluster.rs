@@ -1,9 +1,9 @@
 //! An external development cluster, given with `--hosts`, on which the experiments run.
 
 use super::cluster_members::ClusterMembers;
-use crate::http_client::HttpEndpoint;
 use alloy_primitives::U64;
 use anyhow::{Context, ensure};
+use blockraft_harness::http_client::HttpEndpoint;
 use serde::Deserialize;
 use serde_json::json;
 

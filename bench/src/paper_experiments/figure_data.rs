@@ -2,7 +2,7 @@
 //! and a panel has series of points.
 
 use super::summary_table::SerialBaselineComparison;
-use crate::stats::SampleSpread;
+use blockraft_harness::stats::SampleSpread;
 use clap::ValueEnum;
 use serde::Serialize;
 use std::fmt::{self, Write};

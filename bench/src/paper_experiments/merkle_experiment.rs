@@ -6,10 +6,12 @@ use super::{
     figure_data::{FigureName, FigurePanel, PaperFigure, SeriesStyle, format_value_range},
     remaining_time::ExperimentProgress,
 };
-use crate::{stats::median, stdout::BenchOutputFormat, text_table::format_three_digits};
 use alloy_primitives::{Address, B256, U256, keccak256};
 use alloy_trie::{EMPTY_ROOT_HASH, TrieAccount, root::state_root};
 use anyhow::{Context, ensure};
+use blockraft_harness::{
+    stats::median, stdout::BenchOutputFormat, text_table::format_three_digits,
+};
 use blockraft_primitives::{Account, AccountChange, AccountDiff, StateDiff};
 use blockraft_trie::StateTrie;
 use rand::{Rng, SeedableRng, rngs::SmallRng};

@@ -11,7 +11,7 @@ use super::{
     summary_table::SerialBaselineComparison,
     system_under_test::{BLOCK_STAGE_NAMES, BlockMeasurement, BlockMeasurementLevel},
 };
-use crate::{
+use blockraft_harness::{
     stats::median, stdout::BenchOutputFormat, text_table::format_three_digits,
     workload_generator::DEFAULT_CONFLICT_PERCENT,
 };

@@ -5,8 +5,8 @@ use super::{
     summary_table::{SUMMARY_HEADINGS, SerialBaselineComparison},
     svg_plot::{figure_svg, panel_svg},
 };
-use crate::text_table::{TableLayout, format_three_digits};
 use anyhow::Context;
+use blockraft_harness::text_table::{TableLayout, format_three_digits};
 use blockraft_primitives::escape_html;
 use procfs_core::{CpuInfo, FromRead};
 use serde::Serialize;

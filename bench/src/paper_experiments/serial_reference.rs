@@ -1,7 +1,6 @@
 //! Re-executes every block of a system serially on a separate copy of the state, and compares the
 //! result with all live members.
 
-use crate::{rpc::JsonRpcClient, workload_file::SignedTx};
 use alloy_consensus::{
     Block, EMPTY_ROOT_HASH, Header, ReceiptEnvelope, TxEnvelope, transaction::Recovered,
 };
@@ -11,6 +10,7 @@ use alloy_primitives::{Address, B256, Bytes, U64, U256, keccak256, map::B256Map}
 use alloy_rlp::Decodable;
 use anyhow::{Context, ensure};
 use blockraft_execution::execute_block;
+use blockraft_harness::{rpc::JsonRpcClient, workload_file::SignedTx};
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, ChainSpec, MemoryState, SlotChange, StateDiff, Transaction,
 };

@@ -5,7 +5,7 @@ use super::{
     experiment_session::{BenchmarkBlockParams, PlotPointSamples, SERIAL_SYSTEM_NAME},
     system_under_test::BlockMeasurement,
 };
-use crate::{
+use blockraft_harness::{
     cluster_harness::cgroup::CPU_QUOTA_PERIOD_US,
     stats::{SampleSpread, median},
 };

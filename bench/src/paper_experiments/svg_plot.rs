@@ -2,7 +2,7 @@
 //! as a file.
 
 use super::figure_data::{FigurePanel, PaperFigure, PlotSeries, SeriesPoint, SeriesStyle};
-use crate::text_table::format_three_digits;
+use blockraft_harness::text_table::format_three_digits;
 use blockraft_primitives::escape_html;
 use std::fmt::{self, Write};
 

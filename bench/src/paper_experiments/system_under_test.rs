@@ -6,9 +6,11 @@ use super::{
     },
     serial_reference::SerialExecutionOracle,
 };
-use crate::{cluster_harness::metrics_scraper, rpc::JsonRpcClient, workload_file::SignedTx};
 use alloy_primitives::B256;
 use anyhow::{Context, ensure};
+use blockraft_harness::{
+    cluster_harness::metrics_scraper, rpc::JsonRpcClient, workload_file::SignedTx,
+};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use std::{
@@ -119,15 +121,14 @@ struct BlockBuildStats {
 struct MemberWorkShare {
     node_id: u64,
     transaction_count: usize,
-    kept_count: Option<usize>,
+    kept_count: usize,
 }
 
 impl BlockBuildStats {
     /// Returns the highest number of transactions that one member executed for a block. The builder
-    /// runs its own part, and then every transaction without a kept outcome. Returns `None` for a
-    /// release that does not report kept outcomes.
+    /// runs its own part, and then every transaction without a kept outcome.
     fn busiest_executions(&self, builder: u64, tx_count: usize) -> Option<usize> {
-        let kept = self.parts.iter().map(|part| part.kept_count).sum::<Option<usize>>()?;
+        let kept = self.parts.iter().map(|part| part.kept_count).sum();
         let mut counts = BTreeMap::from([(builder, tx_count.saturating_sub(kept))]);
         for part in &self.parts {
             *counts.entry(part.node_id).or_default() += part.transaction_count;
@@ -180,10 +181,10 @@ impl SystemUnderTest {
         let build = self.fetch_build_report(builder, built.block_number).await?;
         let parts = || build.parts.iter().filter(|part| part.node_id != builder);
         let dispatched: usize = parts().map(|part| part.transaction_count).sum();
-        let kept: Option<usize> = parts().map(|part| part.kept_count).sum();
+        let kept: usize = parts().map(|part| part.kept_count).sum();
         sample.follower_executed_percent = Some(100.0 * dispatched as f64 / txs.len() as f64);
         sample.kept_outcome_percent =
-            kept.filter(|_| dispatched > 0).map(|kept| 100.0 * kept as f64 / dispatched as f64);
+            (dispatched > 0).then(|| 100.0 * kept as f64 / dispatched as f64);
         sample.busiest_executions = build
             .busiest_executions(builder, txs.len())
             .map(|count| count as f64 / txs.len() as f64);

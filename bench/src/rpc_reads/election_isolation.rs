@@ -8,7 +8,8 @@ use super::{
     measured_node::ReadBenchNode,
     rpc_cases::{self, RpcReadBenchCase},
 };
-use crate::{
+use anyhow::Context;
+use blockraft_harness::{
     child_process::{blockraft_binary, create_scratch_dir},
     cluster_harness::{ScenarioReport, ScenarioRunner, cgroup::CgroupTree},
     http_client::{HttpConnection, HttpEndpoint},
@@ -17,7 +18,6 @@ use crate::{
     stdout::BenchOutputFormat,
     text_table::TableLayout,
 };
-use anyhow::Context;
 use clap::{Args, value_parser};
 use serde::Serialize;
 use serde_json::{Value, json};

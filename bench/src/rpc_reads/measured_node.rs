@@ -4,18 +4,18 @@ use super::{
     ANVIL_COLUMN_NAME,
     rpc_cases::{MULTICALL3_ADDRESS, MinedBlock, RARE_LOG_EMITTER, RpcReadBenchCase},
 };
-use crate::{
+use alloy_primitives::{Address, B256, Bytes};
+use anyhow::{Context, bail, ensure};
+use blockraft_harness::{
     cpu_time::precise_cpu_ms,
     genesis::CHAIN_ID,
     http_client::HttpEndpoint,
-    node_launcher::{LaunchedNode, NodeLauncher},
+    node_launcher::{LaunchedProgram, NodeLauncher},
     predeploys::predeploys,
     rpc::{JsonRpcClient, REQUEST_TIMEOUT},
     stats::median,
     workload_file::SignedTx,
 };
-use alloy_primitives::{Address, B256, Bytes};
-use anyhow::{Context, bail, ensure};
 use blockraft_primitives::limits::BLOCK_SEGMENT_TARGET_BYTES;
 use jsonrpsee::{core::client::SubscriptionClientT, ws_client::WsClientBuilder};
 use serde_json::{Value, json};
@@ -43,7 +43,7 @@ pub(super) struct ReadBenchNode {
     pub(super) client: JsonRpcClient,
     /// The account that calls [`RARE_LOG_EMITTER`], and sends no transfers.
     pub(super) dev_account: Address,
-    running: LaunchedNode,
+    running: LaunchedProgram,
     /// The process that serves requests. It is a child if the program is a wrapper, as npm's
     /// `anvil` is.
     pub(super) pid: u32,

@@ -1,6 +1,6 @@
 //! The table of `blockraft-bench reads`.
 
-use crate::{cluster_harness::ScenarioReport, text_table::TableLayout};
+use blockraft_harness::{cluster_harness::ScenarioReport, text_table::TableLayout};
 use serde::Serialize;
 use std::fmt;
 

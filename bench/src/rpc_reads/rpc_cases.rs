@@ -1,9 +1,9 @@
 //! The JSON-RPC read requests that are measured. Each case is one row of the report.
 
-use crate::rpc::JsonRpcClient;
 use alloy_primitives::{Address, B256, Bytes, U64, U256, address};
 use alloy_sol_types::{SolCall, SolEvent, sol};
 use anyhow::ensure;
+use blockraft_harness::rpc::JsonRpcClient;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

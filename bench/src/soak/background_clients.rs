@@ -1,8 +1,8 @@
 //! Clients that use the cluster alongside the load. Each client runs until it detects an error.
 
-use crate::{http_client::HttpEndpoint, rpc::JsonRpcClient};
 use alloy_primitives::{B256, U64, U128};
 use anyhow::{Context, ensure};
+use blockraft_harness::{http_client::HttpEndpoint, rpc::JsonRpcClient};
 use jsonrpsee::{
     core::client::{Subscription, SubscriptionClientT},
     rpc_params,

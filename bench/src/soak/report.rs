@@ -1,10 +1,10 @@
 //! The soak report: the members' resource usage and its growth over the run.
 
-use crate::{
+use anyhow::Context;
+use blockraft_harness::{
     stats::median,
     workload_sender::report::{LatencyPercentiles, SendWorkloadReport},
 };
-use anyhow::Context;
 use procfs_core::{FromRead, process::Status};
 use serde::Serialize;
 use std::{fmt, fs, os::unix::fs::MetadataExt, path::Path, time::Duration};

@@ -8,16 +8,15 @@ use super::{
 };
 use crate::{
     anvil_comparison::TxSendConcurrency,
-    child_process::ChildProcess,
-    funded_accounts,
-    genesis::CHAIN_ID,
     page_cache::{self, list_files_recursively},
-    workload_file::SignedTx,
-    workload_generator,
 };
 use alloy_primitives::{Address, B256, U64, U256};
 use alloy_signer_local::PrivateKeySigner;
 use anyhow::{Context, ensure};
+use blockraft_harness::{
+    child_process::ChildProcess, funded_accounts, genesis::CHAIN_ID, workload_file::SignedTx,
+    workload_generator,
+};
 use serde_json::{Value, json};
 use std::{
     fs,

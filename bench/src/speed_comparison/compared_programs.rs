@@ -1,16 +1,16 @@
 //! Starts the programs that are compared, and reads their CPU time.
 
 use super::SpeedBenchmark;
-use crate::{
+use anyhow::Context;
+use blockraft_harness::{
     cluster_harness::CLUSTER_SETTLE_TIMEOUT,
     cpu_time::precise_cpu_ms,
     funded_accounts::{DEV_ACCOUNT_COUNT, DEV_MNEMONIC},
     genesis::CHAIN_ID,
     local_cluster::{LocalCluster, LocalClusterConfig},
-    node_launcher::{LaunchedNode, NodeLauncher},
+    node_launcher::{LaunchedProgram, NodeLauncher},
     rpc::JsonRpcClient,
 };
-use anyhow::Context;
 use std::{
     fmt,
     path::{Path, PathBuf},
@@ -68,7 +68,7 @@ impl SpeedBenchmark<'_> {
         program: &BenchmarkedProgram,
         datadir: &Path,
         block_time: f64,
-    ) -> anyhow::Result<LaunchedNode> {
+    ) -> anyhow::Result<LaunchedProgram> {
         let mut command = Command::new(&program.path);
         command.args(["dev", "--block-time", &block_time.to_string()]);
         command.arg("--genesis").arg(self.genesis_path()).arg("--datadir").arg(datadir);
@@ -81,7 +81,7 @@ impl SpeedBenchmark<'_> {
         program: &BenchmarkedProgram,
         dir: &Path,
         arguments: &[&str],
-    ) -> anyhow::Result<LaunchedNode> {
+    ) -> anyhow::Result<LaunchedProgram> {
         let mut command = Command::new(&program.path);
         if program.role != BenchmarkedProgramRole::Anvil {
             command.arg("anvil");
@@ -96,7 +96,7 @@ impl SpeedBenchmark<'_> {
         &self,
         mut command: Command,
         log: &Path,
-    ) -> anyhow::Result<LaunchedNode> {
+    ) -> anyhow::Result<LaunchedProgram> {
         let port = self.args.port;
         // With any `RUST_LOG`, anvil logs every call.
         command.env_remove("RUST_LOG").args(["--silent", "--port", &port.to_string()]);

@@ -1,7 +1,7 @@
 //! The table of `blockraft-bench speed`.
 
 use super::SpeedBenchCase;
-use crate::{
+use blockraft_harness::{
     cluster_harness::ScenarioReport,
     stats::{SampleSpread, median},
     text_table::{TableColumn, TableLayout},

@@ -4,12 +4,12 @@ use super::{
     SpeedBenchmark,
     compared_programs::{BenchmarkedProgram, total_cpu_us},
 };
-use crate::{
+use alloy_primitives::{Address, B256, U64, U256};
+use anyhow::ensure;
+use blockraft_harness::{
     funded_accounts::DEV_ACCOUNT_COUNT, rpc::JsonRpcClient, stats::median, workload_file::SignedTx,
     workload_generator::WorkloadKind,
 };
-use alloy_primitives::{Address, B256, U64, U256};
-use anyhow::ensure;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, path::Path, time::Instant};
 

@@ -12,12 +12,13 @@ use super::{
     thread_usage::{ProcessThreads, ThreadUsage},
     workload_measurements::{BATCHED_SENDING, SAMPLED_RECEIPT_COUNT, SERIAL_SECONDS_METRIC},
 };
-use crate::{
+use crate::cluster_scaling::workloads::{ClusterScalingWorkload, PreparedWorkload};
+use anyhow::{Context, ensure};
+use blockraft_harness::{
     cluster_harness::{
         CLUSTER_SETTLE_TIMEOUT, metrics_scraper::fetch_metrics, scenario_genesis, sealing,
         verify_chain_agreement,
     },
-    cluster_scaling::workloads::{ClusterScalingWorkload, PreparedWorkload},
     http_client::HttpEndpoint,
     local_cluster::{LocalCluster, LocalClusterConfig},
     rpc::JsonRpcClient,
@@ -25,7 +26,6 @@ use crate::{
     workload_generator::realistic_traffic::ContractInstallError,
     workload_sender::{SendWorkloadOptions, send_workload},
 };
-use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,

@@ -6,16 +6,16 @@ use super::{
     compared_programs::{BLOCK_TIME_SECONDS, BenchmarkedProgram, BenchmarkedProgramRole},
     report::SpeedBenchSample,
 };
-use crate::{
-    anvil_comparison::{self, TxSendConcurrency},
+use crate::anvil_comparison::{self, TxSendConcurrency};
+use anyhow::ensure;
+use blockraft_harness::{
     cluster_harness::metrics_scraper,
     funded_accounts::DEV_ACCOUNT_COUNT,
-    node_launcher::LaunchedNode,
+    node_launcher::LaunchedProgram,
     workload_file::{SignedTx, SignedWorkload},
     workload_generator::{GenerateWorkloadArgs, WorkloadKind, generate_workload},
     workload_sender::{SendWorkloadOptions, report::SendWorkloadReport, send_workload},
 };
-use anyhow::ensure;
 use std::{collections::BTreeMap, path::Path};
 
 /// Name of the metric that counts the time a node spends in mutually exclusive stages.
@@ -131,7 +131,7 @@ impl SpeedBenchmark<'_> {
 
 /// Sends transactions, and fails unless each is included once.
 pub(super) async fn send_and_verify(
-    node: &LaunchedNode,
+    node: &LaunchedProgram,
     transactions: Vec<SignedTx>,
     sending: TxSendConcurrency,
 ) -> anyhow::Result<SendWorkloadReport> {
@@ -148,7 +148,7 @@ pub(super) async fn send_and_verify(
     Ok(report)
 }
 
-async fn serial_us_by_stage(node: &LaunchedNode) -> anyhow::Result<BTreeMap<String, f64>> {
+async fn serial_us_by_stage(node: &LaunchedProgram) -> anyhow::Result<BTreeMap<String, f64>> {
     let seconds = metrics_scraper::fetch_metrics(node.client.endpoint())
         .await?
         .values_by_label(SERIAL_SECONDS_METRIC, "stage");

@@ -1,6 +1,6 @@
 //! The report of the straggler benchmark, by phase.
 
-use crate::{
+use blockraft_harness::{
     cluster_harness::{ScenarioReport, metrics_scraper::MetricsSnapshot},
     workload_sender::report::{LatencyPercentiles, SendWorkloadReport},
 };

@@ -1,9 +1,9 @@
 //! The requests with which client libraries prepare a transaction, and the nonce, gas limit and
 //! fees that they derive from the results.
 
-use crate::workload_generator::TxParameters;
 use alloy_primitives::{U64, U128};
 use anyhow::{Context, bail};
+use blockraft_harness::workload_generator::TxParameters;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, from_str, json, value::RawValue};

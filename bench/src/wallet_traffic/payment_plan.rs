@@ -1,7 +1,11 @@
 //! The calls that the wallets make, and the funds and contracts that those need.
 
 use super::wallet::WalletAccount;
-use crate::{
+use alloy_genesis::GenesisAccount;
+use alloy_primitives::{Address, U64, U256, uint, utils::format_ether};
+use alloy_signer_local::PrivateKeySigner;
+use anyhow::ensure;
+use blockraft_harness::{
     cluster_harness::CLUSTER_SETTLE_TIMEOUT,
     funded_accounts::workload_senders,
     http_client::HttpEndpoint,
@@ -15,10 +19,6 @@ use crate::{
     },
     workload_sender::{SendWorkloadOptions, send_workload},
 };
-use alloy_genesis::GenesisAccount;
-use alloy_primitives::{Address, U64, U256, uint, utils::format_ether};
-use alloy_signer_local::PrivateKeySigner;
-use anyhow::ensure;
 use clap::ValueEnum;
 use serde_json::json;
 use std::{

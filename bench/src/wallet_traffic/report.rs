@@ -1,7 +1,7 @@
 //! The report of `blockraft-bench wallets`.
 
 use super::library::WalletLibrary;
-use crate::{
+use blockraft_harness::{
     cluster_harness::ScenarioReport,
     stats::{SampleSpread, median},
     text_table::TableLayout,

@@ -1,15 +1,15 @@
 //! One wallet, which makes one payment at a time with the requests of its library.
 
 use super::library::{RpcCall, WalletLibrary};
-use crate::{
+use alloy_primitives::U64;
+use alloy_signer_local::PrivateKeySigner;
+use anyhow::bail;
+use blockraft_harness::{
     http_client::HttpEndpoint,
     rpc::{JsonRpcClient, JsonRpcError, JsonRpcErrorKind},
     workload_file::SignedTx,
     workload_generator::{UnsignedCall, sign_call, sign_call_with},
 };
-use alloy_primitives::U64;
-use alloy_signer_local::PrivateKeySigner;
-use anyhow::bail;
 use serde::{
     Deserialize,
     de::{DeserializeOwned, IgnoredAny},
@@ -261,8 +261,8 @@ impl Wallet {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{funded_accounts::stress_accounts, workload_generator::TxParameters};
     use alloy_primitives::U256;
+    use blockraft_harness::{funded_accounts::stress_accounts, workload_generator::TxParameters};
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         net::TcpListener,

@@ -312,7 +312,7 @@ fn only_adapter_modules_match_on_error_message_strings() {
 
 #[test]
 fn node_still_logs_the_phrase_by_which_chaos_counts_abandoned_chains() {
-    let report = read("bench/src/chaos/report.rs");
+    let report = read("bench/chaos/src/report.rs");
     let phrase = report
         .split_once("const CHAIN_ABANDONED_LOG_TEXT: &str = \"")
         .unwrap()

@@ -4,7 +4,7 @@ use super::{assert_no_violations, files_ending, is_test, manifests, read, root, 
 use std::{collections::BTreeMap, fs, path::Path};
 
 /// Low to high: a crate may depend on those before it.
-const ORDER: [&str; 32] = [
+const ORDER: [&str; 34] = [
     "blockraft-keccak",
     "blockraft-ecrecover",
     "blockraft-primitives",
@@ -35,6 +35,8 @@ const ORDER: [&str; 32] = [
     "blockraft-sim",
     "blockraft-cli",
     "blockraft",
+    "blockraft-harness",
+    "blockraft-chaos",
     "blockraft-bench",
     // Last, so that they can only be development dependencies.
     "blockraft-test-chain",
@@ -46,8 +48,7 @@ const HOMES: [(&str, &[&str]); 6] = [
     ("signet-libmdbx", &["blockraft-storage"]),
     ("openraft", &["blockraft-raft"]),
     ("secp256k1", &["blockraft-ecrecover"]),
-    // The bench's is the bare loop that the engine is measured against.
-    ("revm", &["blockraft-execution", "blockraft-rpc", "blockraft-rpc-dev", "blockraft-bench"]),
+    ("revm", &["blockraft-execution", "blockraft-rpc", "blockraft-rpc-dev"]),
     ("revm-inspectors", &["blockraft-execution", "blockraft-rpc", "blockraft-rpc-dev"]),
     (
         "tokio",
@@ -67,6 +68,8 @@ const HOMES: [(&str, &[&str]); 6] = [
             "blockraft-launch",
             "blockraft-cli",
             "blockraft",
+            "blockraft-harness",
+            "blockraft-chaos",
             "blockraft-bench",
             "blockraft-test-support",
         ],
