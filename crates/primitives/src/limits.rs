@@ -73,8 +73,8 @@ pub const PAYLOAD_ENTRY_BYTES_MAX: usize = PEER_FRAME_BYTES_MAX - 1024 * 1024;
 /// Maximum execution time of one transaction during block building, in seconds; up to one more
 /// second may pass. Gas limits it to far less, unless the executor is at fault.
 pub const TX_EXECUTION_SECONDS_MAX: u32 = 20;
-/// How long a leader may be busy with one block or batch of transactions before it hands over
-/// leadership, in seconds. The time doubles if that recurs.
+/// How long a leader may make no progress in a block or a batch of transactions before it is not
+/// ready and hands over leadership, in seconds. The time doubles if that recurs.
 pub const PRODUCER_STALL_SECONDS_MAX: u64 = 30;
 /// Lower bound of the time in which a leader adds transactions to a block, in milliseconds. Within
 /// the bounds, that time is the block time.
