@@ -148,9 +148,6 @@ has_no_test_methods() {
 }
 has_test_methods() { call "$1" evm_snapshot '[]' >/dev/null || fail "node$1 has lost its test methods"; }
 check_upgrade aead74f "$releases/blockraft-aead74f" has_no_test_methods
-check_upgrade 6c03526a "$releases/blockraft-6c03526a" has_test_methods
-check_upgrade 065b41a5 "$releases/blockraft-065b41a5" has_test_methods
-check_upgrade 7ec52a21 "$releases/blockraft-7ec52a21" has_test_methods
 check_upgrade 009aa803 "${BLOCKRAFT_PREVIOUS:-$releases/blockraft-009aa803}" has_test_methods
 
 echo "compose-check: three nodes start from the image that BLOCKRAFT_IMAGE names"

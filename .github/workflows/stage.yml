@@ -8,7 +8,7 @@ on:
         type: string
         required: true
       all-releases:
-        description: Build the program of every release first, and not only those of the last four.
+        description: Also build the older programs that write the data of a few tests.
         type: boolean
         default: false
 
@@ -47,5 +47,5 @@ jobs:
           cargo install --locked --root "$HOME/.cache/blockraft/mdbook" mdbook@0.5.2
           echo "$HOME/.cache/blockraft/mdbook/bin" >>"$GITHUB_PATH"
       - if: inputs.all-releases
-        run: tests/compat/build-release.sh
+        run: tests/compat/build-release.sh aead74f dfeb786 c066b0ac
       - run: .ci/run "$STAGE"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the programs of earlier releases from their commits, for the mixed-version tests.
 #
-# Usage: build-release.sh [COMMIT..]; by default every release that has a folder beside this script. A program is stored as
+# Usage: build-release.sh [COMMIT..]; by default the previous release, whose folder has the surface.json. A program is stored as
 # ~/.cache/blockraft/releases/blockraft-COMMIT, where the tests look for it, and is not built again.
 set -euo pipefail
 cd "$(dirname "$0")"

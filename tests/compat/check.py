@@ -104,14 +104,9 @@ def check_interface(program, files):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("program", type=Path, help="the blockraft binary, with blockraft-bench beside it")
+    parser.add_argument("program", type=Path, help="the blockraft binary")
     program = parser.parse_args().program.resolve()
-    bench = program.with_name("blockraft-bench")
-    if not bench.is_file():
-        sys.exit(f"{bench} does not exist: run `cargo build --release --workspace`")
     results = list(check_interface(program, sorted(HERE.glob("*/surface.json"))))
-    for file in sorted(HERE.glob("*/bench-surface.json")):
-        results += check_commands(bench, file)
     for archive in sorted(HERE.glob("*/*.tar.zst")):
         print(f"compat: {archive.relative_to(HERE)}", flush=True)
         results += check_data(program, archive)

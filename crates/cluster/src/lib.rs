@@ -3,7 +3,6 @@
 //! **Public API**: the tasks and services of these folders, which `blockraft_node` starts. Each
 //! folder imports only those before it.
 //!
-//! - [`compat`] recognises members outside the upgrade window.
 //! - [`health`] probes the members, compares their chains, and decides readiness, fitness to lead
 //!   and the cause of stopped writes.
 //! - [`membership`] bootstraps a cluster, joins one, and changes its members.
@@ -17,7 +16,6 @@
 //! **Terms**: a *probe* asks a member for its state; the *scrub* looks for damage on disk.
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests write their own files"))]
 
-pub mod compat;
 pub mod health;
 pub mod maintenance;
 pub mod membership;

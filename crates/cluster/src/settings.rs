@@ -8,11 +8,8 @@ mod unsupported_settings;
 mod zero_gas_price;
 
 use crate::{
-    compat::unsupported_release,
     health::{
-        peer_monitor::{HealthProbeError, PeerMonitor},
-        probe::HealthProbe,
-        supported_features::ReleaseCapabilities,
+        peer_monitor::PeerMonitor, probe::HealthProbe, supported_features::ReleaseCapabilities,
     },
     membership::changes::CHANGE_COMMIT_TIMEOUT,
 };
@@ -22,7 +19,7 @@ use blockraft_pipeline::{
     chain::{ReplicatedChain, missing_system_contracts},
     peers::{
         JsonPeerRequest, LeaderRequest, LeaderRequestError, PeerClient, PeerMessageKind,
-        PeerRequestError, wire_messages,
+        wire_messages,
     },
 };
 use blockraft_primitives::{
@@ -180,13 +177,6 @@ impl SettingsService {
         {
             Ok(response) => response,
             Err(LeaderRequestError::NoLeader) => SettingsCommandResponse::NotLeader,
-            Err(LeaderRequestError::Peer(PeerRequestError::Refused(_))) => {
-                let leader = self.peers.raft.status().borrow().leader;
-                SettingsCommandResponse::Refused(old_release_reason(
-                    leader.map_or(0, node_number_from_raft_id),
-                    "these settings",
-                ))
-            }
             Err(error) => SettingsCommandResponse::Refused(format!(
                 "{error}; check the settings before retrying"
             )),
@@ -217,26 +207,25 @@ impl SettingsService {
             if status.wait_for(|status| status.is_leader()).await.is_err() {
                 return;
             }
-            let versions = self.pending_version_upgrades();
-            if lacks_genesis() || !versions.is_empty() {
-                let members = self.probe_members().await;
-                let is_supported = |content: &SettingsEntryContent| {
-                    self.check_member_releases(&members, content).is_ok()
-                };
-                let version = versions.into_iter().rfind(is_supported);
-                let genesis =
-                    lacks_genesis().then(|| SettingsEntryContent::Genesis(self.genesis_options()));
-                let genesis = genesis.filter(is_supported);
-                for content in version.into_iter().chain(genesis) {
-                    // If it is refused or lost, the next iteration proposes it again.
+            // If an entry is refused or lost, the next iteration proposes it again.
+            let mut missing = Vec::new();
+            if store.settings().cluster_version() < ClusterVersion::LATEST {
+                missing.push(SettingsEntryContent::Version(ClusterVersion::LATEST));
+            }
+            if lacks_genesis() {
+                missing.push(SettingsEntryContent::Genesis(self.genesis_options()));
+            }
+            let members = self.probe_members().await;
+            for content in missing {
+                if self.check_member_releases(&members, &content).is_ok() {
                     let _ = self.propose(content).await;
                 }
             }
-            if self.lacks_instance_id() && store.settings().cluster_version() >= ClusterVersion::V6
-            {
+            if self.lacks_instance_id() {
                 let id = chain_instance_id(&self.chain, &self.peers);
                 let _ = self.propose(SettingsEntryContent::InstanceId(id)).await;
             }
+
             sleep(backoff).await;
             backoff = (2 * backoff).min(MEMBER_PROBE_BACKOFF_MAX);
         }
@@ -247,15 +236,6 @@ impl SettingsService {
         self.monitor.kind.mode == MemberMode::Development
             && settings.logged_kind().is_development
             && settings.stored_form().instance_id.is_none()
-    }
-
-    /// Returns a settings entry for each cluster version that the cluster lacks, oldest first.
-    /// Every member that takes part supports version 7.
-    fn pending_version_upgrades(&self) -> Vec<SettingsEntryContent> {
-        let current = self.chain.store.settings().cluster_version();
-        let versions = [ClusterVersion::V7, ClusterVersion::V8, ClusterVersion::V9];
-        let missing = versions.into_iter().filter(|version| *version > current);
-        missing.map(SettingsEntryContent::Version).collect()
     }
 
     /// Validates a settings change and appends it to the log, if this node leads.
@@ -448,35 +428,28 @@ impl SettingsService {
     }
 
     /// Refuses a settings entry that a member's release may not be able to run. An unresponsive
-    /// member is assumed to support the features that the log already requires, since it would
-    /// otherwise be excluded, and after the first settings entry also every feature of the oldest
-    /// supported release.
+    /// member is assumed to support the version that is already required, since it would otherwise
+    /// be excluded.
     fn check_member_releases(
         &self,
         members: &[MemberFeatureProbeResult],
         content: &SettingsEntryContent,
     ) -> Result<(), SettingsWriteError> {
-        let needed = ReleaseCapabilities::required_for_entry(content);
-        let required =
-            ReleaseCapabilities::required_by_settings(self.chain.store.settings().stored_form());
+        let required = self.monitor.lock_table().required_version();
+        let version = match content {
+            SettingsEntryContent::Version(version) => *version,
+            _ => required,
+        };
         for (id, reported) in members {
             let number = node_number_from_raft_id(*id);
             match reported {
-                Err(HealthProbeError::UnsupportedRelease) => {
-                    return Err(SettingsWriteError::UnsupportedRelease(*id));
+                Some(release) if !release.supports(version) => {
+                    return Err(SettingsWriteError::OldRelease { number, version });
                 }
-                Ok(reported) => {
-                    if let Some(missing) = reported.missing_features(&needed) {
-                        return Err(SettingsWriteError::OldRelease { number, missing });
-                    }
+                None if version > required => {
+                    return Err(SettingsWriteError::Unresponsive { number, version });
                 }
-                Err(HealthProbeError::NoResponse) => {
-                    if let Some(missing) =
-                        required.with_implied_features().missing_features(&needed)
-                    {
-                        return Err(SettingsWriteError::Unresponsive { number, missing });
-                    }
-                }
+                _ => {}
             }
         }
         Ok(())
@@ -539,10 +512,10 @@ impl SettingsService {
         let status = self.peers.raft.status().borrow().clone();
         let probe = async |id: NodeId| {
             if id == status.id {
-                return (id, Ok(ReleaseCapabilities::local().clone()));
+                return (id, Some(ReleaseCapabilities::local().clone()));
             }
             let response = self.monitor.probe(id, HealthProbe::default()).await;
-            (id, response.map(|(_, details)| details.capabilities))
+            (id, response.ok().map(|(_, details)| details.capabilities))
         };
         futures::future::join_all(status.members.iter().map(|member| probe(member.id))).await
     }
@@ -590,8 +563,8 @@ pub fn allowlist_refusal_message(list: &str, error: AllowlistError) -> String {
     }
 }
 
-/// A member's id, and the features of its release or the reason why they are unknown.
-type MemberFeatureProbeResult = (NodeId, Result<ReleaseCapabilities, HealthProbeError>);
+/// A member's id, and the features of its release if it has responded.
+type MemberFeatureProbeResult = (NodeId, Option<ReleaseCapabilities>);
 
 /// Reports whether a member's release is supported, and which scheduled hardforks it lacks.
 fn member_release_report(
@@ -600,12 +573,14 @@ fn member_release_report(
 ) -> MemberReleaseReport {
     let (id, reported) = member;
     let release = match reported {
-        Ok(_) => ReleaseCompatibility::Current,
-        Err(HealthProbeError::UnsupportedRelease) => ReleaseCompatibility::Older,
-        Err(HealthProbeError::NoResponse) => ReleaseCompatibility::Unknown,
+        Some(release) if release.supports(ClusterVersion::OLDEST_SUPPORTED) => {
+            ReleaseCompatibility::Current
+        }
+        Some(_) => ReleaseCompatibility::Older,
+        None => ReleaseCompatibility::Unknown,
     };
     let is_missing =
-        |key: &&String| reported.as_ref().is_ok_and(|reported| !reported.has_feature(key));
+        |key: &&String| reported.as_ref().is_some_and(|reported| !reported.has_feature(key));
     let missing_forks = forks.iter().filter(is_missing).cloned().collect();
     MemberReleaseReport { id: node_number_from_raft_id(*id), release, missing_forks }
 }
@@ -627,37 +602,29 @@ pub enum SettingsWriteError {
     OutcomeUnknown,
     /// A member has not reported what it supports.
     #[error(
-        "node {number} does not answer, and may run a release that does not support {missing}: \
+        "node {number} does not answer, and may run a release without cluster version {version:?}: \
          start or remove it first"
     )]
     Unresponsive {
         /// The member's node number.
         number: u64,
-        /// The features that the entry needs.
-        missing: String,
+        /// The cluster version that the entry needs.
+        version: ClusterVersion,
     },
     /// A member cannot apply the entry.
-    #[error("{}", old_release_reason(*.number, .missing))]
+    #[error("node {number} runs a release without cluster version {version:?}: upgrade it first")]
     OldRelease {
         /// The member's node number.
         number: u64,
-        /// The features that the entry needs.
-        missing: String,
+        /// The cluster version that the entry needs.
+        version: ClusterVersion,
     },
-    /// A member is outside the upgrade window.
-    #[error("{}", unsupported_release::unsupported_release_message(*.0))]
-    UnsupportedRelease(NodeId),
     /// This release cannot read the settings.
     #[error("the settings need a newer release of blockraft")]
     UnknownSettings(#[source] serde_json::Error),
     /// The validation has panicked.
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
-}
-
-/// Returns the refusal of an entry that a member's release cannot apply.
-fn old_release_reason(number: u64, missing: &str) -> String {
-    format!("node {number} runs a release without {missing}: upgrade it first")
 }
 
 #[cfg(test)]

@@ -33,9 +33,9 @@ impl ClusterIdentity {
 
     /// Records the membership that an address has reported, or that it has reported none.
     ///
-    /// A restored or recovered cluster always goes before one that it has replaced, however many old
-    /// members return. Otherwise, the forwarder starts with the cluster that has the most reports,
-    /// and changes to one that a majority of the addresses report.
+    /// A restored or recovered cluster always goes before one that it has replaced, however many
+    /// old members return. Otherwise, the forwarder starts with the cluster that has the most
+    /// reports, and changes to one that a majority of the addresses report.
     pub(super) fn record(
         &mut self,
         address: usize,

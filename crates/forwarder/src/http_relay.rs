@@ -411,8 +411,7 @@ impl HttpRelay {
         mut response: Response<Incoming>,
     ) -> HttpResponse {
         if !is_resumable(response.headers()) {
-            let text = "WebSockets at the cluster address need members of release 0.6.0 or later, \
-                        with no other forwarder in between\n";
+            let text = "WebSockets at the cluster address need members with no other forwarder in between\n";
             return new_http_response(StatusCode::BAD_GATEWAY, "text/plain", text);
         }
 

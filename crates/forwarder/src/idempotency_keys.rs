@@ -117,7 +117,7 @@ impl RequestIdDeadlineIssuer {
         let mut deadlines = self.members[member].lock();
         deadlines.clock =
             report.map(|it| RemoteClockReading { remote: it.now, local: ProcessClockTime::now() });
-        deadlines.are_enforced = report.is_some_and(|it| it.are_deadlines_enforced);
+        deadlines.are_enforced = report.is_some();
     }
 
     /// Returns the deadline extension to send with the next health probe of a member, if any

@@ -49,7 +49,7 @@ pub(super) struct ProbeResult {
     /// The node numbers of the voters.
     pub(super) voters: Vec<u64>,
     pub(super) membership: Option<MembershipReport>,
-    /// `None` for another forwarder or a release before 0.6.0, as is `position`.
+    /// `None` for another forwarder, as is `position`.
     pub(super) profile: Option<MemberProfile>,
     pub(super) position: Option<VisibleLogPosition>,
 }
@@ -93,15 +93,13 @@ pub(super) enum Exclusion {
     )]
     WiderAccess,
     #[error(
-        "it cannot be compared with the given members until they run 0.6.0 or later, and have the same keys and access rules"
+        "it cannot be compared with the given members until they have the same keys and access rules"
     )]
     Incomparable,
-    #[error("it or the primary runs a release before 0.6.0: upgrade all members")]
-    EarlierRelease,
+    #[error("it or the primary is another forwarder: list the members instead")]
+    NestedForwarder,
     #[error("it differs from the primary in {0}: start both with the same keys and flags")]
     OtherSettings(String),
-    #[error("it lacks older blocks or states that the primary has")]
-    LacksHistory,
 }
 
 /// The forwarder's record of the members, and of the log position that clients have seen.

@@ -169,9 +169,7 @@ impl ForwarderTelemetry {
             }
             RoutingEvent::Excluded(
                 address,
-                reason @ (Exclusion::EarlierRelease
-                | Exclusion::OtherSettings(_)
-                | Exclusion::LacksHistory),
+                reason @ (Exclusion::NestedForwarder | Exclusion::OtherSettings(_)),
             ) => tracing::info!(
                 %address, omitted,
                 "the cluster address gives this member no share of the requests, because {reason}"

@@ -1,7 +1,7 @@
 //! The founding of a cluster by a restore or a recovery.
 //!
-//! Such a cluster has new Raft ids, so no member of the old one can lead it. But it may have the old
-//! name and addresses, and the time of its founding decides which of the two is current.
+//! Such a cluster has new Raft ids, so no member of the old one can lead it. But it may have the
+//! old name and addresses, and the time of its founding decides which of the two is current.
 
 use serde::{Deserialize, Serialize};
 

@@ -22,9 +22,9 @@
 //!
 //! **Invariants**: a member of a cluster abandons its chain only if a majority of the voters, each
 //! queried directly, holds one and the same other chain. A single-member cluster abandons only a
-//! chain that no client has used, and a restored one never yields to the cluster that it replaces. A
-//! lagging member, a half-applied entry and a state transfer are never reported as a divergence. A
-//! clock is judged only once those of a majority of the voters are known.
+//! chain that no client has used, and a restored one never yields to the cluster that it replaces.
+//! A lagging member, a half-applied entry and a state transfer are never reported as a divergence.
+//! A clock is judged only once those of a majority of the voters are known.
 //!
 //! **Terms**: a *point* is a member's head at a log index. It is *exact* if no step of the next
 //! entry has been applied.

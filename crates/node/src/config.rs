@@ -86,8 +86,6 @@ pub struct StorageOptions {
     /// Memory limit of the state trie, in bytes. The least recently used branches are evicted and
     /// read from disk on demand.
     pub trie_memory_bytes: Option<usize>,
-    /// Whether `--trie-checkpoint` was given. It has no effect, and the node logs a warning.
-    pub trie_checkpoint: bool,
     /// Whether the chain is discarded when the process exits. Nothing is then flushed to disk.
     pub is_temporary: bool,
 }
@@ -109,8 +107,6 @@ pub struct BlockProductionOptions {
     pub threads: Option<usize>,
     /// Whether other members execute parts of a block.
     pub execution_distribution: ExecutionDistributionPolicy,
-    /// Whether `--root-sharing` was given. It has no effect, and the node logs a warning.
-    pub root_sharing_flag_given: bool,
     /// Which member recovers the senders of transactions that arrive here.
     pub sender_recovery_policy: SenderRecoveryPolicy,
     /// This node's requirements for transactions beyond the chain's rules.
@@ -128,7 +124,6 @@ impl Default for BlockProductionOptions {
             fee_recipient: None,
             threads: None,
             execution_distribution: ExecutionDistributionPolicy::Off,
-            root_sharing_flag_given: false,
             sender_recovery_policy: SenderRecoveryPolicy::Gateway,
             submission_rules: LocalTxSubmissionRules::default(),
             audit: ExecutionAuditMode::default(),

@@ -41,6 +41,14 @@ pub enum ClusterVersion {
 impl ClusterVersion {
     /// The newest cluster version that this release supports.
     pub const LATEST: Self = Self::V9;
+    /// The newest cluster version of the previous release. Every member must support it, so a
+    /// leader proposes its entries without a check.
+    pub const OLDEST_SUPPORTED: Self = Self::V9;
+
+    /// Returns the version's number, which begins at 1.
+    pub const fn number(self) -> u8 {
+        self as u8 + 1
+    }
 
     /// Returns whether this is the first version, which is omitted when serialized.
     pub(crate) fn is_first(&self) -> bool {

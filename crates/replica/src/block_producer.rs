@@ -24,8 +24,7 @@ use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_eips::eip1559::MIN_PROTOCOL_BASE_FEE;
 use alloy_primitives::Bytes;
 use blockraft_primitives::{
-    BlockLogEntry, BlockTiming, ClusterVersion, LogEntry, MemberChainKind, NodeId, Transaction,
-    TxAdmissionBatch,
+    BlockLogEntry, BlockTiming, LogEntry, MemberChainKind, NodeId, Transaction, TxAdmissionBatch,
     limits::{BLOCK_BUILD_BUDGET_MS_MAX, BLOCK_BUILD_BUDGET_MS_MIN},
 };
 use blockraft_scheduler::ExecutionDistributionPolicy;
@@ -359,7 +358,6 @@ impl<C> BlockProducer<C> {
         let next_id = cx.chain.applied_position().next_admission;
         if let Some(below) = self.expiry_tracker.advance(cx.now.monotonic, next_id)
             && self.leading_term().is_some()
-            && cx.chain.settings().cluster_version() >= ClusterVersion::V2
             && cx.chain.pool().has_expired_transactions(below)
         {
             // If this entry is lost, the next sample produces another.

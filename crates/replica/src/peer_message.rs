@@ -20,25 +20,23 @@ use blockraft_scheduler::{
 };
 use blockraft_txpool::{PoolError, TxBatchRefusal};
 use sender_recovery::{decode_senders, decode_signed_hashes, encode_senders, encode_signed_hashes};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Serialize, de::DeserializeOwned};
 use std::sync::Arc;
 
 /// The version of the encoding of peer messages. Any change of the bytes changes this and the
 /// golden files in `testdata/wire`.
 pub const PEER_MESSAGE_VERSION: u8 = 2;
 
+// 2, 5, 22 and 23 are reserved, because earlier releases have used them.
 const KIND_SUBMIT: u8 = 1;
-const KIND_STATUS: u8 = 2;
 const KIND_VERDICTS: u8 = 3;
 const KIND_REFUSED: u8 = 4;
-const KIND_STATUS_RESPONSE: u8 = 5;
 const KIND_PROPOSE: u8 = 16;
 const KIND_PROPOSED: u8 = 17;
 const KIND_EXECUTE: u8 = 18;
 const KIND_EXECUTED: u8 = 19;
 const KIND_WORK_UNIT_REFUSED: u8 = 20;
 const KIND_EXECUTE_PAYLOAD: u8 = 21;
-// 22 and 23 are reserved: releases up to 0.2.0 shared the hashing of the state trie with them.
 const KIND_EXECUTE_AGAIN: u8 = 24;
 const KIND_RECOVER_SENDERS: u8 = 32;
 const KIND_RECOVERED_SENDERS: u8 = 33;
@@ -53,8 +51,6 @@ pub enum PeerRequest {
     /// Admit these transactions to the pool. Only the leader serves this; another member responds
     /// with [`PeerResponse::Refused`].
     SubmitTransactions(TxAdmissionBatch),
-    /// Report the node's id, its Raft state and its head block.
-    Status,
     /// Propose this encoded log entry on behalf of a consensus client. Only the leader serves this.
     /// The entry is decoded first, because an undecodable committed entry would stop every member.
     ProposeEntry(Bytes),
@@ -76,8 +72,6 @@ pub enum PeerResponse {
     AdmissionVerdicts(Vec<Result<(), PoolError>>),
     /// The transaction batch was not checked, or its outcome is unknown.
     Refused(TxBatchRefusal),
-    /// The response to [`PeerRequest::Status`].
-    Status(PeerNodeStatus),
     /// The proposed Raft log entry is committed and applied.
     Proposed {
         /// Whether the proposed log entry was valid on the current chain.
@@ -98,23 +92,6 @@ pub enum PeerResponse {
     /// The response to [`PeerRequest::FetchPayload`]; `None` if the member does not have the
     /// payload.
     Payload(Option<SubmittedPayload>),
-}
-
-/// A node's view of itself and the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PeerNodeStatus {
-    /// The id of the responding node.
-    pub node: NodeId,
-    /// The responding node's current Raft term.
-    pub term: u64,
-    /// The leader, if the node knows it.
-    pub leader: Option<NodeId>,
-    /// Index of the last log entry applied.
-    pub applied_index: u64,
-    /// Height of the last block applied.
-    pub head_number: u64,
-    /// The hash of the head block.
-    pub head_hash: B256,
 }
 
 /// An error while decoding a message from another member.
@@ -170,7 +147,6 @@ impl PeerRequest {
     pub fn encode(&self) -> Bytes {
         match self {
             Self::SubmitTransactions(batch) => frame_message(KIND_SUBMIT, &batch.encode()),
-            Self::Status => frame_message(KIND_STATUS, &[]),
             Self::ProposeEntry(entry) => frame_message(KIND_PROPOSE, entry),
             Self::ExecuteWorkUnit(WorkUnit { id, task: WorkUnitTask::Pool(work) }) => {
                 if work.predicted_slots.is_empty() {
@@ -204,8 +180,6 @@ impl PeerRequest {
             (KIND_SUBMIT, payload) => {
                 Ok(Self::SubmitTransactions(TxAdmissionBatch::decode(payload)?))
             }
-            (KIND_STATUS, []) => Ok(Self::Status),
-            (KIND_STATUS, rest) => Err(PeerMessageError::TrailingBytes { count: rest.len() }),
             (KIND_PROPOSE, entry) => match LogEntry::decode(entry)? {
                 LogEntry::Payload(_)
                 | LogEntry::Forkchoice(_)
@@ -259,7 +233,6 @@ impl PeerResponse {
                 frame_message(KIND_VERDICTS, &to_postcard(verdicts))
             }
             Self::Refused(refusal) => frame_message(KIND_REFUSED, &to_postcard(refusal)),
-            Self::Status(status) => frame_message(KIND_STATUS_RESPONSE, &to_postcard(status)),
             Self::Proposed { accepted } => frame_message(KIND_PROPOSED, &to_postcard(accepted)),
             Self::WorkUnitExecuted(response) => encode_work_unit_result(response),
             Self::WorkUnitRefused(refused) => {
@@ -283,7 +256,6 @@ impl PeerResponse {
         match unframe_message(bytes)? {
             (KIND_VERDICTS, payload) => from_postcard(payload).map(Self::AdmissionVerdicts),
             (KIND_REFUSED, payload) => from_postcard(payload).map(Self::Refused),
-            (KIND_STATUS_RESPONSE, payload) => from_postcard(payload).map(Self::Status),
             (KIND_PROPOSED, payload) => {
                 from_postcard(payload).map(|accepted| Self::Proposed { accepted })
             }

@@ -3,12 +3,15 @@
 use super::account_batches::keep_forked_storage;
 use alloy_primitives::{Address, B256};
 use blockraft_primitives::{
-    AccountEdit, DevelopmentCommand as Command, DevelopmentCommandOutcome as Outcome,
-    DevelopmentControlChange,
+    AccountEdit, ClusterVersion, DevelopmentCommand as Command,
+    DevelopmentCommandOutcome as Outcome, DevelopmentControlChange, limits::NO_LEADER_TIMEOUT_MS,
 };
 use blockraft_rpc::extension::{RpcApi, RpcError, RpcParam, RpcResult};
-use std::sync::Arc;
-use tokio::runtime::Handle;
+use blockraft_rpc_transport::error_objects::UNAVAILABLE_CODE;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const CLUSTER_VERSION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A parameter that is one address or an array of addresses.
 pub(crate) struct OneOrMoreAddresses(pub(crate) Vec<Address>);
@@ -25,6 +28,8 @@ impl RpcParam for OneOrMoreAddresses {
 
 /// Executes a test method's command on the cluster, and returns once this node has applied it.
 pub(super) async fn execute_dev_command(api: &RpcApi, command: Command) -> RpcResult<Outcome> {
+    wait_for_cluster_version(api).await?;
+
     // Members exchange refusals as text, so the kind follows from the command: a timestamp is
     // refused for one reason only.
     let timestamp = match command {
@@ -39,6 +44,21 @@ pub(super) async fn execute_dev_command(api: &RpcApi, command: Command) -> RpcRe
         Ok(outcome) => Ok(outcome),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Waits until the cluster has the version that test methods need. A new chain begins with the
+/// first version, which its first leader raises.
+async fn wait_for_cluster_version(api: &RpcApi) -> RpcResult<()> {
+    let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
+    while api.store.settings().cluster_version() < ClusterVersion::OLDEST_SUPPORTED {
+        if Instant::now() >= deadline {
+            let text = "no leader has raised the cluster's version: start a majority of the \
+                        members, and upgrade those that run a release before 0.8.0";
+            return Err(RpcError::new(UNAVAILABLE_CODE, text));
+        }
+        sleep(CLUSTER_VERSION_POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 pub(super) async fn set_dev_control(
@@ -78,55 +98,6 @@ pub(super) async fn set_interval_mining(api: &RpcApi, block_time_ms: u64) -> Rpc
         set_dev_control(api, DevelopmentControlChange::Automine(false)).await?;
     }
     set_dev_control(api, DevelopmentControlChange::BlockTimeMs(block_time_ms)).await
-}
-
-/// Pauses interval mining during `work`, which depends on the head's number. The pause outlasts the
-/// death of this member, so it is only for cluster versions that have no alternative.
-pub(super) async fn with_interval_mining_paused<T>(
-    api: &Arc<RpcApi>,
-    work: impl Future<Output = RpcResult<T>>,
-) -> RpcResult<T> {
-    let block_time_ms = api.development_backend()?.block_timing().block_time_ms;
-    if block_time_ms == 0 {
-        return work.await;
-    }
-    let pause = DevelopmentControlChange::BlockTimeMs(0);
-    let resume = DevelopmentControlChange::BlockTimeMs(block_time_ms);
-    with_mining_paused(api, pause, resume, work).await
-}
-
-/// Applies `pause` before `work` and `resume` after it, even if the request is dropped.
-pub(super) async fn with_mining_paused<T>(
-    api: &Arc<RpcApi>,
-    pause: DevelopmentControlChange,
-    resume: DevelopmentControlChange,
-    work: impl Future<Output = RpcResult<T>>,
-) -> RpcResult<T> {
-    let mut guard = ResumeMiningGuard { api: api.clone(), resume: Some(resume.clone()) };
-    set_dev_control(api, pause).await?;
-    let result = work.await;
-    set_dev_control(api, resume).await?;
-    guard.resume = None;
-    result
-}
-
-/// Resumes mining after a request that was dropped, or that failed to do so itself.
-struct ResumeMiningGuard {
-    api: Arc<RpcApi>,
-    resume: Option<DevelopmentControlChange>,
-}
-
-impl Drop for ResumeMiningGuard {
-    fn drop(&mut self) {
-        let Some(resume) = self.resume.take() else { return };
-        let Ok(runtime) = Handle::try_current() else { return };
-        let api = self.api.clone();
-        runtime.spawn(async move {
-            if let Err(error) = set_dev_control(&api, resume).await {
-                tracing::warn!(%error, "an interrupted test method may have left mining off; set the mining mode again");
-            }
-        });
-    }
 }
 
 pub(super) async fn drop_pooled_transactions(

@@ -4,7 +4,7 @@
 use super::chain_commands::execute_dev_command;
 use alloy_eips::eip7702::constants::EIP7702_DELEGATION_DESIGNATOR;
 use alloy_primitives::{Address, U256};
-use blockraft_primitives::{ClusterVersion, DevelopmentCommand, StateReader};
+use blockraft_primitives::{DevelopmentCommand, StateReader};
 use blockraft_rpc::{
     RpcMethodCredential, RpcMethodProperties,
     extension::{
@@ -32,11 +32,6 @@ async fn request_funds(api: Arc<RpcApi>, (address,): (Address,)) -> RpcResult<U2
             "this chain has no faucet: its operator can start it with --faucet",
         ));
     };
-    if api.store.settings().cluster_version() < ClusterVersion::V6 {
-        return Err(RpcError::server(
-            "the faucet requires release 0.5.0 or later on all members: upgrade them",
-        ));
-    }
 
     let lacking = balance.saturating_sub(recipient_balance(&api, address).await?);
     if lacking.is_zero() {

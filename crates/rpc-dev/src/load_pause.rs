@@ -1,10 +1,10 @@
 //! Pauses mining for the load of a saved state or for a reorganisation, and keeps the lease on that
 //! pause for as long as the work makes progress.
 
-use super::chain_commands::{execute_dev_command, with_mining_paused};
+use super::chain_commands::execute_dev_command;
 use blockraft_primitives::{
-    ClusterVersion, DevelopmentCommand as Command, DevelopmentCommandOutcome as Outcome,
-    DevelopmentControlChange, LoadId,
+    DevelopmentCommand as Command, DevelopmentCommandOutcome as Outcome, DevelopmentControlChange,
+    LoadId,
     limits::{
         DEVELOPMENT_LOAD_LEASE_SECONDS, DEVELOPMENT_LOAD_STALL_SECONDS_MAX,
         DEVELOPMENT_LOAD_WAIT_SECONDS_MAX, NO_LEADER_TIMEOUT_MS,
@@ -61,11 +61,11 @@ impl StepTimer {
     }
 }
 
-/// The pause of a running load, from cluster version 8 on. Dropping it ends the pause.
+/// The pause of a running load. Dropping it ends the pause.
 pub(super) struct LoadPause {
     api: Arc<RpcApi>,
-    /// The load's id; `None` below cluster version 9, where a pause has no owner.
-    lease: Option<LoadId>,
+    /// The id under which the load holds the lease.
+    lease: LoadId,
     /// The task that renews the pause, and ends with the activity of a stalled step. Dropping the
     /// set stops it.
     renewals: JoinSet<&'static str>,
@@ -74,30 +74,20 @@ pub(super) struct LoadPause {
 }
 
 impl LoadPause {
-    /// Pauses interval mining. From cluster version 9 on, it first waits for a running load.
+    /// Pauses interval mining, once no other load runs.
     pub(super) async fn begin(api: &Arc<RpcApi>, progress: &PauseProgress) -> RpcResult<Self> {
-        let has_leases = api.store.settings().cluster_version() >= ClusterVersion::V9;
-        let lease = has_leases.then_some(api.development_backend()?.new_load_id());
+        let lease = api.development_backend()?.new_load_id();
         let mut pause =
             Self { api: api.clone(), lease, renewals: JoinSet::new(), needs_release: true };
 
-        let renewal = match lease {
-            Some(load) => {
-                acquire_lease(api, load).await?;
-                Command::RenewLoadLease(load)
-            }
-            None => {
-                execute_dev_command(api, Command::BeginLoad).await?;
-                // Any entry of a load renews this pause, and one without blocks changes nothing.
-                Command::LoadBlocks(Vec::new())
-            }
-        };
+        acquire_lease(api, lease).await?;
+        let renewal = Command::RenewLoadLease(lease);
         pause.renewals.spawn(renew_until_stalled(api.clone(), renewal, StepTimer::new(progress)));
         Ok(pause)
     }
 
-    /// Returns the id with which the load must wrap its commands, if it has a lease.
-    pub(super) fn lease(&self) -> Option<LoadId> {
+    /// Returns the id with which the load must wrap its commands.
+    pub(super) fn lease(&self) -> LoadId {
         self.lease
     }
 
@@ -119,7 +109,7 @@ impl LoadPause {
     /// Resumes interval mining, and returns the load's result. The loss of the lease replaces any
     /// other error, because it also causes timeouts and conflicts.
     pub(super) async fn end<T>(mut self, result: RpcResult<T>) -> RpcResult<T> {
-        let release = execute_dev_command(&self.api, self.release_command());
+        let release = execute_dev_command(&self.api, Command::ReleaseLoadLease(self.lease));
         let released = match result {
             Ok(_) => Some(release.await),
             Err(_) => timeout(RELEASE_TIMEOUT, release).await.ok(),
@@ -127,14 +117,10 @@ impl LoadPause {
         self.needs_release = false;
 
         match released {
-            Some(Ok(Outcome::LoadLeaseNotHeld)) if self.lease.is_some() => Err(lost_lease_error()),
+            Some(Ok(Outcome::LoadLeaseNotHeld)) => Err(lost_lease_error()),
             Some(Err(error)) if result.is_ok() => Err(error),
             _ => result,
         }
-    }
-
-    fn release_command(&self) -> Command {
-        self.lease.map_or(Command::EndLoad, Command::ReleaseLoadLease)
     }
 }
 
@@ -145,7 +131,7 @@ impl Drop for LoadPause {
         }
         let Ok(runtime) = Handle::try_current() else { return };
         let api = self.api.clone();
-        let command = self.release_command();
+        let command = Command::ReleaseLoadLease(self.lease);
         runtime.spawn(async move {
             if let Err(error) = execute_dev_command(&api, command).await {
                 tracing::warn!(%error, "an interrupted load may have left interval mining paused; the leader will resume it");
@@ -154,21 +140,15 @@ impl Drop for LoadPause {
     }
 }
 
-/// Pauses instant blocks during `work`. From cluster version 9 on, the pause has a lease, so it
-/// also ends if this member dies, or if `progress` stalls.
+/// Pauses instant blocks during `work`. The pause has a lease, so it also ends if this member
+/// dies, or if `progress` stalls.
 pub(super) async fn with_instant_blocks_paused<T>(
     api: &Arc<RpcApi>,
     progress: &PauseProgress,
     work: impl Future<Output = RpcResult<T>>,
 ) -> RpcResult<T> {
-    if api.store.settings().cluster_version() < ClusterVersion::V9 {
-        let pause = DevelopmentControlChange::Automine(false);
-        let resume = DevelopmentControlChange::Automine(true);
-        return with_mining_paused(api, pause, resume, work).await;
-    }
-
     let mut pause = LoadPause::begin(api, progress).await?;
-    let load = pause.lease.expect("the cluster version never falls");
+    let load = pause.lease;
     let command = Box::new(Command::Set(DevelopmentControlChange::PauseInstantBlocks));
     execute_dev_command(api, Command::WithLoadLease { load, command }).await?;
     let result = pause.run(work).await;

@@ -13,10 +13,10 @@ use alloy_consensus::{EMPTY_ROOT_HASH, Header, Sealed};
 use alloy_primitives::{B256, keccak256};
 use blockraft_execution::{BlockAttributes, next_block_header};
 use blockraft_primitives::{
-    AccountEdit, ClusterVersion, DevelopmentCommand as Command,
-    DevelopmentCommandOutcome as Outcome, DevelopmentControlChange, LoadId, LoadedAccountsLocation,
-    LoadedBlock, LoadedBlockRange, LoadedBlockRanges, StateDumpBlock, StateReader,
-    encode_stored_receipts, encode_stored_transactions,
+    AccountEdit, DevelopmentCommand as Command, DevelopmentCommandOutcome as Outcome,
+    DevelopmentControlChange, LoadId, LoadedAccountsLocation, LoadedBlock, LoadedBlockRange,
+    LoadedBlockRanges, StateDumpBlock, StateReader, encode_stored_receipts,
+    encode_stored_transactions,
     limits::{
         ACCOUNT_EDIT_ENTRY_TARGET_BYTES, DEVELOPMENT_MINED_BLOCK_COUNT_MAX,
         UNPERSISTED_BLOCK_COUNT_MAX,
@@ -66,9 +66,6 @@ pub(super) struct SavedBlockLoader {
     api: Arc<RpcApi>,
     state: IndexedStateDump,
     origin: StateLoadOrigin,
-    /// Whether the cluster has `LoadBlocks`. Otherwise blocks are marked in advance, and the
-    /// accounts are always edits.
-    is_version_8: bool,
     /// The id under which this load holds the lease, if it has one.
     lease: Option<LoadId>,
     /// The number of the next block to append.
@@ -96,7 +93,6 @@ impl SavedBlockLoader {
         api: Arc<RpcApi>,
         state: IndexedStateDump,
         origin: StateLoadOrigin,
-        is_version_8: bool,
         lease: Option<LoadId>,
         progress: PauseProgress,
     ) -> Self {
@@ -104,7 +100,6 @@ impl SavedBlockLoader {
             api,
             state,
             origin,
-            is_version_8,
             lease,
             next: 0,
             saved_ranges: None,
@@ -261,13 +256,7 @@ impl SavedBlockLoader {
         let now = chain_time_seconds(&api)?.max(head_time);
         let mut is_clock_moved = false;
 
-        for range in self.saved_ranges.clone().unwrap_or_default().as_slice() {
-            self.mark_in_advance(range.first, range.last).await?;
-        }
         while self.next <= height {
-            if self.saved_ranges.is_none() {
-                self.mark_in_advance(self.next, height).await?;
-            }
             if !self.can_load(self.next) {
                 is_clock_moved |= self.mine_missing_blocks().await?;
                 continue;
@@ -300,8 +289,7 @@ impl SavedBlockLoader {
 
     /// Returns whether a block goes into a batch. A missing one is mined, unless it needs a mark.
     fn can_load(&self, number: u64) -> bool {
-        self.state.index.block_ranges.contains_key(&number)
-            || (self.is_version_8 && self.mark_of(number).is_some())
+        self.state.index.block_ranges.contains_key(&number) || self.mark_of(number).is_some()
     }
 
     /// Mines the next missing blocks. Returns whether that has set the chain's clock.
@@ -332,7 +320,7 @@ impl SavedBlockLoader {
                 }
             };
             self.clear_unless_saved(&block.edits);
-            let has_accounts = self.is_version_8 && number == height && self.saved_ranges.is_none();
+            let has_accounts = number == height && self.saved_ranges.is_none();
             if has_accounts {
                 block.edits = whole_account_edits(&self.api, &self.state.index.accounts);
             }
@@ -343,7 +331,7 @@ impl SavedBlockLoader {
                 break;
             }
             let mut staged = Vec::new();
-            if is_full && self.is_version_8 {
+            if is_full {
                 for edits in split_into_batches(take(&mut block.edits)) {
                     let id = staging_id(&edits);
                     staged.push(id);
@@ -381,9 +369,7 @@ impl SavedBlockLoader {
         let timestamp = block.header.timestamp;
         if timestamp < parent.timestamp && !spec.rules().allows_past_timestamps {
             let hardfork = spec.active_hardfork(&parent);
-            if !self.is_version_8
-                || hardfork != spec.active_hardfork(&Header { timestamp, ..parent })
-            {
+            if hardfork != spec.active_hardfork(&Header { timestamp, ..parent }) {
                 let advice = self.new_chain_advice();
                 return Err(format!("a block's timestamp is earlier than its parent's{advice}"));
             }
@@ -423,12 +409,7 @@ impl SavedBlockLoader {
             self.execute(command).await?;
         }
 
-        let command = if self.is_version_8 {
-            Command::LoadBlocks(blocks)
-        } else {
-            Command::Restore(blocks.into_iter().map(|loaded| loaded.block).collect())
-        };
-        let command = self.with_lease(command);
+        let command = self.with_lease(Command::LoadBlocks(blocks));
         self.progress.begin_step("appending saved blocks");
         let outcome = self.api.development_backend()?.execute_command(command).await?;
         if outcome == Outcome::LoadLeaseNotHeld {
@@ -474,11 +455,10 @@ impl SavedBlockLoader {
     async fn write_remaining_accounts(&mut self) -> RpcResult<Option<u64>> {
         let accounts = take(&mut self.state.index.accounts);
         let api = self.api.clone();
-        let is_version_8 = self.is_version_8;
         self.progress.begin_step("comparing the saved accounts with the chain");
         let (batches, needs_block) = run_blocking(move || {
             let batches = batched_account_edits(&api, accounts)?;
-            let needs_block = is_version_8 && !edits_fit_next_block(&api, &batches)?;
+            let needs_block = !edits_fit_next_block(&api, &batches)?;
             Ok((batches, needs_block))
         })
         .await?;
@@ -537,17 +517,6 @@ impl SavedBlockLoader {
         }
     }
 
-    /// Below cluster version 8, records blocks as lacking their states. The record precedes them,
-    /// so that no concurrent read sees a false state.
-    async fn mark_in_advance(&self, first: u64, last: u64) -> RpcResult<()> {
-        let marked = self.api.store.development_state().loaded_blocks.containing(first);
-        if !self.is_version_8 && marked.is_none_or(|range| range.last < last) {
-            let range = LoadedBlockRange::with_edits(first, last);
-            self.execute(Command::MarkLoaded(range)).await?;
-        }
-        Ok(())
-    }
-
     /// Extends the load's range over the blocks that other clients have added before all accounts
     /// were written. Their states lack some, so a rollback to them would erase those accounts.
     async fn extend_range_to_accounts(&self, first: u64, height: u64) -> RpcResult<()> {
@@ -557,9 +526,6 @@ impl SavedBlockLoader {
         let last = (height..=self.api.store.head_number())
             .rfind(|block| !is_in_state && development.account_edits_at_block(*block).is_some())
             .unwrap_or(height);
-        if !self.is_version_8 && ranges.ends_at(height) {
-            return self.mark_in_advance(height, last).await;
-        }
 
         let interrupted =
             ranges.as_slice().iter().copied().find(|range| {
@@ -590,12 +556,7 @@ impl SavedBlockLoader {
 
     async fn edit_accounts(&self, mut edits: Vec<AccountEdit>) -> RpcResult<()> {
         keep_forked_storage(&self.api, &mut edits);
-        let command = if self.api.store.settings().cluster_version() >= ClusterVersion::V9 {
-            Command::LoadAccounts(edits)
-        } else {
-            Command::Edit(edits)
-        };
-        self.execute(command).await.map(drop)
+        self.execute(Command::LoadAccounts(edits)).await.map(drop)
     }
 
     /// Executes a command of this load, and fails if the load has lost its lease.

@@ -3,7 +3,6 @@
 
 use super::{
     account_batches::accounts_fit_one_batch,
-    chain_commands::with_interval_mining_paused,
     load_pause::{LoadPause, PauseProgress},
     saved_block_loader::{SavedBlockLoader, StateLoadOrigin, StateLoadReport},
     state_dump_format::SavedForkOrigin,
@@ -12,7 +11,7 @@ use super::{
 use alloy_primitives::Bytes;
 use blockraft_api::DevConsoleLineKind;
 use blockraft_primitives::{
-    ClusterVersion, DecompressingReader,
+    DecompressingReader,
     limits::{DEVELOPMENT_STATE_DUMP_BYTES_MAX, DEVELOPMENT_STATE_WINDOW_BYTES_MAX},
 };
 use blockraft_rpc::extension::{DeferredParams, RpcApi, RpcError, RpcResult};
@@ -20,13 +19,7 @@ use std::{
     io::{Cursor, Read},
     mem::take,
     sync::Arc,
-    time::Duration,
 };
-use tokio::time::{Instant, sleep};
-
-/// How long a load waits for cluster version 7. A leader checks its members every ten seconds.
-const CLUSTER_VERSION_TIMEOUT: Duration = Duration::from_secs(12);
-const CLUSTER_VERSION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Serves `anvil_loadState`.
 pub(super) async fn load_state(
@@ -92,45 +85,21 @@ pub(super) async fn apply_saved_state(
         base.restore_saved_values(take(&mut state.index.base_values)).map_err(malformed)?;
     }
 
-    let has_head = state.index.head.is_some();
     let appends_blocks = state.index.height() > api.store.head_number();
     // A pause restarts the block interval, and a single edit needs none.
     let needs_pause = appends_blocks || !accounts_fit_one_batch(&state.index.accounts);
-    if appends_blocks {
-        wait_for_loaded_block_support(api).await?;
-    }
-    let is_version_8 = api.store.settings().cluster_version() >= ClusterVersion::V8;
     let progress = PauseProgress::new();
     let load = |lease| {
         let progress = progress.clone();
-        let loader =
-            SavedBlockLoader::new(api.clone(), state, origin, is_version_8, lease, progress);
+        let loader = SavedBlockLoader::new(api.clone(), state, origin, lease, progress);
         Box::pin(loader.run())
     };
-    if needs_pause && is_version_8 {
+    if needs_pause {
         let mut pause = LoadPause::begin(api, &progress).await?;
-        let work = load(pause.lease());
+        let work = load(Some(pause.lease()));
         let result = pause.run(work).await;
         pause.end(result).await
-    } else if needs_pause && has_head {
-        with_interval_mining_paused(api, load(None)).await
     } else {
         load(None).await
     }
-}
-
-/// Waits until the cluster can record loaded blocks. Without that record, a rollback to one of them
-/// would erase the loaded accounts.
-async fn wait_for_loaded_block_support(api: &RpcApi) -> RpcResult<()> {
-    let deadline = Instant::now() + CLUSTER_VERSION_TIMEOUT;
-    while api.store.settings().cluster_version() < ClusterVersion::V7 {
-        if Instant::now() >= deadline {
-            return Err(RpcError::server(
-                "cannot load the state dump: its blocks require release 0.6.0 or later on all \
-                 members; upgrade or start the others, and load it again",
-            ));
-        }
-        sleep(CLUSTER_VERSION_POLL_INTERVAL).await;
-    }
-    Ok(())
 }

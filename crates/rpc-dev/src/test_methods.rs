@@ -5,7 +5,6 @@ use super::{
     chain_commands::{
         chain_time_seconds, drop_pooled_transactions, edit_accounts, execute_dev_command,
         mine_blocks, set_dev_control, set_interval_mining, unexpected_outcome_error,
-        with_interval_mining_paused,
     },
     contract_names, erc20_tokens, faucet, fork_reset,
     load_pause::{PauseProgress, with_instant_blocks_paused},
@@ -15,8 +14,8 @@ use crate::chain_commands::OneOrMoreAddresses;
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
 use blockraft_api::Quantity;
 use blockraft_primitives::{
-    AccountEdit, ClusterVersion, DevelopmentCommand as Command,
-    DevelopmentCommandOutcome as Outcome, DevelopmentControlChange,
+    AccountEdit, DevelopmentCommand as Command, DevelopmentCommandOutcome as Outcome,
+    DevelopmentControlChange,
 };
 use blockraft_rpc::extension::{
     FreeFormParam, FreeTextParam, FromParams, IgnoredParam, LOCAL_READ, MethodRegistry,
@@ -459,17 +458,9 @@ impl<'de> Deserialize<'de> for ReorgTransaction {
 
 /// Serves `debug_setHead`.
 async fn set_head(api: Arc<RpcApi>, (Quantity(number),): (Quantity,)) -> RpcResult<()> {
-    if api.store.settings().cluster_version() >= ClusterVersion::V9 {
-        // A future block is refused without a log entry, and with geth's error code.
-        depth_of_block(&api, number).await?;
-        return execute_dev_command(&api, Command::RollbackTo { number }).await.map(drop);
-    }
-
-    let unwind = async {
-        let depth = depth_of_block(&api, number).await?;
-        execute_dev_command(&api, Command::Rollback { depth }).await.map(drop)
-    };
-    with_interval_mining_paused(&api, unwind).await
+    // A future block is refused without a log entry, and with geth's error code.
+    depth_of_block(&api, number).await?;
+    execute_dev_command(&api, Command::RollbackTo { number }).await.map(drop)
 }
 
 /// Returns the number of blocks above block `number`, or an error if it is above the head.

@@ -10,13 +10,8 @@ use serde::{Deserialize, Serialize};
 pub struct ExecutionJobId(pub u64);
 
 impl ExecutionJobId {
-    /// The bit that marks the id of a probe. Earlier releases echo a job's id without interpreting
-    /// it.
+    /// The bit that marks the id of a probe. Followers echo a job's id without interpreting it.
     pub(crate) const PROBE_BIT: u64 = 1 << 63;
-
-    /// The bit that every job's id has. Members of releases up to 0.7.0 refuse a work unit without
-    /// it.
-    pub(crate) const CURRENT_OUTCOMES_BIT: u64 = 1 << 61;
 
     /// Returns whether the job only checks that members respond, so that its results are discarded.
     pub const fn is_probe(self) -> bool {

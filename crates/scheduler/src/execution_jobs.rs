@@ -510,7 +510,7 @@ impl ExecutionJobTracker {
             parent,
             epoch,
         };
-        let id = ExecutionJobId(self.next_job | ExecutionJobId::CURRENT_OUTCOMES_BIT);
+        let id = ExecutionJobId(self.next_job);
         self.next_job += 1;
         (id, fence)
     }

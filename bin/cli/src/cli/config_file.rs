@@ -190,10 +190,8 @@ mod tests {
             let vhosts = parse_config(text).unwrap().shared.http_vhosts;
             assert_eq!(vhosts, Some(vec!["a".to_owned(), "b".to_owned()]), "{text}");
         }
-        let file = parse_config("node-id = \"3\"\nexit-with-parent = true\ntrie-checkpoint = true")
-            .unwrap();
+        let file = parse_config("node-id = \"3\"\nexit-with-parent = true").unwrap();
         assert_eq!((file.node_id, file.exit_with_parent), (Some(3), true));
-        assert_eq!(file.trie_checkpoint, Some(true));
         let file = parse_config("fee-recipient = \"\"\nlog-json = \"yes\"\ndistribution = \"Off\"")
             .unwrap();
         assert_eq!((file.fee_recipient, file.log_json), (None, Some(true)));

@@ -71,11 +71,10 @@ const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
 ];
 
 /// The headings of the flags of `node`, `dev` and `devnet`, each with the prefixes of its flags.
-const FLAG_HEADINGS: [(&str, &[&str]); 4] = [
+const FLAG_HEADINGS: [(&str, &[&str]); 3] = [
     ("Engine API", &["authrpc."]),
     ("HTTP access", &["http"]),
     ("Raft", &["raft-tls", "raft-heartbeat", "raft-election", "raft-snapshot", "raft-log"]),
-    ("Accepted without effect", &["trie-checkpoint", "root-sharing"]),
 ];
 
 /// The flags of `dev` and `devnet` that `-h` shows. `--help` shows all.
@@ -258,9 +257,7 @@ mod tests {
             for flag in common_flags {
                 assert!(short.contains(&format!("--{flag} ")), "{flag}: {short}");
             }
-            for flag in ["--authrpc.port", "--trie-checkpoint", "--root-sharing"] {
-                assert!(!short.contains(flag), "{short}");
-            }
+            assert!(!short.contains("--authrpc.port"), "{short}");
 
             let long = command.render_long_help().to_string();
             let shown = command.get_arguments().filter(|arg| !arg.is_hide_set());

@@ -100,7 +100,7 @@ pub(crate) struct BlockReplayArgs {
     #[arg(short, visible_alias = "rpc")]
     pub(crate) rpc_url: Vec<String>,
     /// HTTP header to send with every request to `--rpc-url`. May be repeated.
-    #[arg(long, alias = "fork-header", value_name = "NAME: VALUE", requires = "rpc_url")]
+    #[arg(long, value_name = "NAME: VALUE", requires = "rpc_url")]
     pub(crate) rpc_header: Vec<String>,
     /// First block to fetch: a number, or `latest`.
     #[arg(long, requires = "rpc_url", value_parser = parse_block_selector)]

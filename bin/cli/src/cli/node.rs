@@ -159,9 +159,6 @@ pub(crate) struct NodeArgs {
     /// Memory limit of the state trie, in MiB. Defaults to a quarter of `--memory`.
     #[arg(long, env = "BLOCKRAFT_TRIE_MEMORY", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) trie_memory: Option<u32>,
-    /// Has no effect: the state trie's upper levels are always on disk.
-    #[arg(long, env = "BLOCKRAFT_TRIE_CHECKPOINT", value_parser = BoolishValueParser::new())]
-    pub(crate) trie_checkpoint: Option<bool>,
     /// Number of threads that execute blocks and compute state roots. Defaults to `--cores`; the
     /// maximum is the machine's number of cores.
     #[arg(long, env = "BLOCKRAFT_THREADS", value_parser = clap::value_parser!(u16).range(1..=256))]
@@ -170,9 +167,6 @@ pub(crate) struct NodeArgs {
     /// leader.
     #[arg(long, env = "BLOCKRAFT_DISTRIBUTION", ignore_case = true)]
     pub(crate) distribution: Option<DistributedExecutionModeArg>,
-    /// Has no effect: the leader always computes the state root.
-    #[arg(long, env = "BLOCKRAFT_ROOT_SHARING", ignore_case = true)]
-    pub(crate) root_sharing: Option<DistributedExecutionModeArg>,
     /// Which member recovers the sender addresses from the signatures of transactions sent to this
     /// node.
     #[arg(long, env = "BLOCKRAFT_RECOVER_AT", ignore_case = true)]
@@ -307,10 +301,8 @@ impl NodeArgs {
             blocks: self.blocks.or(file.blocks),
             resources: self.resources.or(file.resources),
             trie_memory: self.trie_memory.or(file.trie_memory),
-            trie_checkpoint: self.trie_checkpoint.or(file.trie_checkpoint),
             threads: self.threads.or(file.threads),
             distribution: self.distribution.or(file.distribution),
-            root_sharing: self.root_sharing.or(file.root_sharing),
             recover_at: self.recover_at.or(file.recover_at),
             exit_with_parent: self.exit_with_parent || file.exit_with_parent,
             devnet_keys: self.devnet_keys.or(file.devnet_keys),

@@ -384,7 +384,6 @@ pub(crate) fn common_node_config(
             state_history_blocks: args.history.map(BlockRetention::block_count),
             retained_blocks: args.blocks.map(BlockRetention::block_count),
             trie_memory_bytes: args.trie_memory.map(|mib| mib as usize * (1 << 20)),
-            trie_checkpoint: args.trie_checkpoint.unwrap_or(false),
             is_temporary: false,
         },
         block_production: BlockProductionOptions {
@@ -395,7 +394,6 @@ pub(crate) fn common_node_config(
                 .threads
                 .map(|count| thread_count::worker_thread_count(Some(count.into()))),
             execution_distribution: args.distribution.unwrap_or_default().into(),
-            root_sharing_flag_given: args.root_sharing.is_some(),
             sender_recovery_policy: args.recover_at.unwrap_or_default().into(),
             submission_rules: args.submission_rules()?,
             audit: args.shared.audit.unwrap_or_default().into(),

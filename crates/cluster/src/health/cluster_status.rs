@@ -54,7 +54,8 @@ impl PeerTable {
         local: MemberSyncProgress,
     ) -> ClusterStatus {
         let mut status = self.sync.status(raft, now, local);
-        status.fault = status.leader.is_none().then(|| self.unsupported_peer_message()).flatten();
+        status.fault =
+            status.leader.is_none().then(|| self.excluded.values().next().cloned()).flatten();
         status
     }
 }
@@ -492,14 +493,13 @@ mod tests {
     #[test]
     fn readiness_check_blames_an_incompatible_peer_only_while_no_leader_responds() {
         let mut table = PeerTable { sync: following(2), ..PeerTable::default() };
-        table.row_mut(3).release =
-            Some(crate::health::peer_table::PeerVersionCompatibility::Unsupported);
+        table.excluded.insert(3, "node 3 is too old".to_owned());
         let requested_at = Instant::now();
         let position = sync_position(10, 5);
         let fault = |table: &PeerTable| {
             table.readiness(&raft_status(Some(2)), requested_at, position).fault
         };
-        assert!(fault(&table).unwrap().starts_with("node 3 runs a release before 0.6.0"));
+        assert_eq!(fault(&table).unwrap(), "node 3 is too old");
         table.sync.record_response(
             LeaderProgressResponse { leader: 2, requested_at, position },
             position,

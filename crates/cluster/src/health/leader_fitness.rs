@@ -299,7 +299,7 @@ impl LeaderFitness {
         let unix_ms = BlockTimestampClock::wall_clock_ms();
         let condition =
             PeerClockAndLeaderFitness { unix_ms, is_fit, entry_version: LOG_ENTRY_VERSION_MAX };
-        MemberHealthResponse { condition, details: Some(details) }.encode()
+        MemberHealthResponse { condition, details }.encode()
     }
 
     /// Checks a reading of this member's clock against the voters that were probed at `since` or

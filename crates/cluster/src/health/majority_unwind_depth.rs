@@ -60,7 +60,7 @@ async fn query_voter_history(
 ) -> Option<StateHistoryRange> {
     let probed = async {
         loop {
-            let details = peers.request(id, &HealthProbe::default()).await.ok()?.details?;
+            let details = peers.request(id, &HealthProbe::default()).await.ok()?.details;
             if details.point.index >= index {
                 return Some(details.history);
             }

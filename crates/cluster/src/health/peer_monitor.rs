@@ -6,9 +6,8 @@
 
 use super::{
     founding_record::FoundingRecord,
-    peer_table::{PeerTable, PeerVersionCompatibility},
+    peer_table::PeerTable,
     probe::{HealthProbe, HealthProbeDetails, MemberHealthResponse, PeerClockAndLeaderFitness},
-    supported_features::ReleaseCapabilities,
     sync_state::{LEADER_RESPONSE_TTL, LeaderProgressResponse, MemberSyncProgress},
 };
 use blockraft_api::{ChainFollowStatus, WriteStopCause};
@@ -60,15 +59,6 @@ pub struct PeerMonitor {
     /// The leader of the majority, if the last round found that a majority holds another chain than
     /// this member. It is sent after every round.
     pub(crate) outvoted_by: watch::Sender<Option<NodeId>>,
-}
-
-/// The reason why a health probe of a peer failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HealthProbeError {
-    /// The peer runs a release that is too old to share a cluster with this one.
-    UnsupportedRelease,
-    /// The peer did not respond.
-    NoResponse,
 }
 
 impl PeerMonitor {
@@ -132,37 +122,18 @@ impl PeerMonitor {
         &self,
         peer: NodeId,
         probe: HealthProbe,
-    ) -> Result<(PeerClockAndLeaderFitness, HealthProbeDetails), HealthProbeError> {
+    ) -> Result<(PeerClockAndLeaderFitness, HealthProbeDetails), PeerRequestError> {
         let sent_at = Instant::now();
-        match self.peers.request(peer, &probe).await {
-            Ok(MemberHealthResponse { condition, details: Some(details) }) => {
-                self.update_table(|table| {
-                    let row = table.row_mut(peer);
-                    row.release =
-                        Some(PeerVersionCompatibility::Supported(details.capabilities.clone()));
-                    row.has_upstream = details.has_upstream;
-                    row.impediments = details.impediments;
-                    row.probed_at = row.probed_at.max(Some(sent_at));
-                    row.reached_at = row.reached_at.max(Some(sent_at));
-                });
-                Ok((condition, details))
-            }
-            Ok(_) | Err(PeerRequestError::Refused(_)) => {
-                self.mark_unsupported(peer, sent_at);
-                Err(HealthProbeError::UnsupportedRelease)
-            }
-            Err(_) => Err(HealthProbeError::NoResponse),
-        }
-    }
-
-    /// Records that, at the given time, a peer ran a release too old to share a cluster with this
-    /// one.
-    pub(crate) fn mark_unsupported(&self, peer: NodeId, at: Instant) {
+        let MemberHealthResponse { condition, details } = self.peers.request(peer, &probe).await?;
         self.update_table(|table| {
             let row = table.row_mut(peer);
-            row.release = Some(PeerVersionCompatibility::Unsupported);
-            row.probed_at = Some(at);
+            row.release = Some(details.capabilities.clone());
+            row.has_upstream = details.has_upstream;
+            row.impediments = details.impediments;
+            row.probed_at = row.probed_at.max(Some(sent_at));
+            row.reached_at = row.reached_at.max(Some(sent_at));
         });
+        Ok((condition, details))
     }
 
     /// Probes a member, compares its chain with this member's, and records its clock and fitness. A
@@ -342,22 +313,9 @@ impl PeerMonitor {
         result
     }
 
-    /// Compares every member's features, including this one's, with those that the log requires.
+    /// Excludes the members whose release lacks the cluster's version.
     fn publish_exclusions(&self, table: &mut PeerTable) {
-        let settings = self.chain.store.settings();
-        if table.required_features.0 != settings.stored_form().index {
-            let needed = ReleaseCapabilities::required_by_settings(settings.stored_form());
-            table.set_required_features(settings.stored_form().index, needed);
-            let fault = ReleaseCapabilities::local()
-                .missing_features(&table.required_features.1)
-                .map(|missing| {
-                    format!(
-                        "this release does not support {missing}, which the chain needs: install a \
-                         newer release"
-                    )
-                });
-            self.faults.set(ReadinessFault::MissingFeatures, fault);
-        }
+        table.set_cluster_version(self.chain.store.settings().cluster_version());
         let excluded = table.compute_exclusions();
         if excluded == table.excluded {
             return;

@@ -8,10 +8,9 @@ use super::{
     supported_features::ReleaseCapabilities, sync_state::SyncWithLeaderTracker,
     write_impediments::WriteImpediments,
 };
-use crate::compat::unsupported_release;
 use blockraft_api::ChainFollowStatus;
 use blockraft_membership::{ChainDivergenceDetector, PeerClockSamples};
-use blockraft_primitives::{NodeId, node_number_from_raft_id};
+use blockraft_primitives::{ClusterVersion, NodeId, node_number_from_raft_id};
 use blockraft_raft::RaftStatus;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
@@ -26,9 +25,8 @@ pub(crate) struct PeerTable {
     pub(crate) rows: BTreeMap<NodeId, PeerTableRow>,
     /// The peers' clock readings, and whether each is fit to lead.
     pub(crate) clocks: PeerClockSamples<Instant>,
-    /// The log index of the last settings entry, and the features that the log requires as of that
-    /// entry.
-    pub(crate) required_features: (u64, ReleaseCapabilities),
+    /// The cluster version that the log records.
+    pub(crate) cluster_version: ClusterVersion,
     /// The last result of [`Self::compute_exclusions`]. Every incoming request is checked against
     /// it.
     pub(crate) excluded: BTreeMap<NodeId, String>,
@@ -45,7 +43,7 @@ pub(crate) struct PeerTable {
 #[derive(Debug, Default)]
 pub(crate) struct PeerTableRow {
     /// The release that the peer last reported. It is retained when the peer stops responding.
-    pub(crate) release: Option<PeerVersionCompatibility>,
+    pub(crate) release: Option<ReleaseCapabilities>,
     /// The send time of the last probe that checked the peer's release.
     pub(crate) probed_at: Option<Instant>,
     /// The send time of the last probe to which the peer has responded.
@@ -54,15 +52,6 @@ pub(crate) struct PeerTableRow {
     pub(crate) has_upstream: bool,
     /// The impediments that the peer reported at its last probe.
     pub(crate) impediments: WriteImpediments,
-}
-
-/// The release that a peer runs, as far as compatibility is concerned.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum PeerVersionCompatibility {
-    /// A release recent enough to share a cluster with this one, with its features.
-    Supported(ReleaseCapabilities),
-    /// A release that is too old to share a cluster with this one.
-    Unsupported,
 }
 
 impl PeerTable {
@@ -82,56 +71,44 @@ impl PeerTable {
         });
     }
 
-    /// Sets the features that the log requires as of the settings entry at `index`.
+    /// Returns the cluster version that every member must support.
+    pub(crate) fn required_version(&self) -> ClusterVersion {
+        self.cluster_version.max(ClusterVersion::OLDEST_SUPPORTED)
+    }
+
+    /// Sets the cluster version that the log records.
     ///
-    /// The leader checks all members' releases before it requires a feature. A row that lacks only
-    /// the new features therefore predates an upgrade, and is reset so that the peer is probed
+    /// The leader checks all members' releases before it raises the version. A row that lacks only
+    /// the new version therefore predates an upgrade, and is reset so that the peer is probed
     /// again.
-    pub(crate) fn set_required_features(&mut self, index: u64, needed: ReleaseCapabilities) {
+    pub(crate) fn set_cluster_version(&mut self, version: ClusterVersion) {
+        let before = self.required_version();
+        self.cluster_version = version;
+        let required = self.required_version();
         for row in self.rows.values_mut() {
-            if let Some(PeerVersionCompatibility::Supported(features)) = &row.release
-                && features.missing_features(&self.required_features.1).is_none()
-                && features.missing_features(&needed).is_some()
+            if row.release.as_ref().is_some_and(|it| it.supports(before) && !it.supports(required))
             {
                 *row = PeerTableRow::default();
             }
         }
-        self.required_features = (index, needed);
     }
 
     /// Returns the peers that get no vote and no entries because of their release, each with the
     /// reason.
     pub(crate) fn compute_exclusions(&self) -> BTreeMap<NodeId, String> {
-        let reason = |id: NodeId, row: &PeerTableRow| {
-            match row.release.as_ref()? {
-            PeerVersionCompatibility::Unsupported => Some(unsupported_release::unsupported_release_message(id)),
-            PeerVersionCompatibility::Supported(features) => features.missing_features(&self.required_features.1).map(|missing| {
-                format!(
-                    "node {} runs a release without {missing}, which this chain needs: it cannot \
-                     vote or receive blocks until a newer release is installed there",
-                    node_number_from_raft_id(id)
-                )
-            }),
+        let required = self.required_version();
+        let mut excluded = BTreeMap::new();
+        for (id, row) in &self.rows {
+            if row.release.as_ref().is_some_and(|release| !release.supports(required)) {
+                let reason = format!(
+                    "node {} runs a release without cluster version {required:?}, which this chain \
+                     needs: it cannot vote or receive blocks until a newer release is installed there",
+                    node_number_from_raft_id(*id)
+                );
+                excluded.insert(*id, reason);
+            }
         }
-        };
-        self.rows.iter().filter_map(|(id, row)| Some((*id, reason(*id, row)?))).collect()
-    }
-
-    /// Returns whether a peer runs a release too old to share a cluster with this one.
-    pub(crate) fn is_unsupported(&self, peer: NodeId) -> bool {
-        self.rows
-            .get(&peer)
-            .is_some_and(|row| row.release == Some(PeerVersionCompatibility::Unsupported))
-    }
-
-    /// Returns the operator's message about the first peer that runs a release too old to share a
-    /// cluster with this one.
-    pub(crate) fn unsupported_peer_message(&self) -> Option<String> {
-        self.rows
-            .keys()
-            .find(|id| self.is_unsupported(**id))
-            .copied()
-            .map(unsupported_release::unsupported_release_message)
+        excluded
     }
 
     /// Returns whether a peer was fit to lead at its last probe.
@@ -180,32 +157,22 @@ mod tests {
         RaftStatus { id: 1, members: [1, 2, 3, 4].map(member).into(), ..RaftStatus::default() }
     }
 
-    fn supported_release(features: &str) -> Option<PeerVersionCompatibility> {
-        Some(PeerVersionCompatibility::Supported(serde_json::from_str(features).unwrap()))
+    fn release_of(version: ClusterVersion) -> Option<ReleaseCapabilities> {
+        serde_json::from_str(&format!(r#"["cluster version {version:?}"]"#)).unwrap()
     }
 
     #[test]
     fn incompatible_peer_is_excluded_and_never_chosen_as_next_leader() {
-        let current = supported_release(r#"["settings","later"]"#);
-        let old = Some(PeerVersionCompatibility::Unsupported);
+        let current = release_of(ClusterVersion::LATEST);
         for (claim, program, is_fit_to_lead, reason, successor) in [
             ("fit", current.clone(), Some(true), None, 3),
             ("unfit", current.clone(), Some(false), None, 2),
             ("stalled", current.clone(), Some(true), None, 2),
             ("silent", current.clone(), None, None, 2),
             ("never probed", None, None, None, 2),
-            (
-                "lacks a feature",
-                supported_release(r#"["settings"]"#),
-                Some(true),
-                Some("without later"),
-                2,
-            ),
-            ("before the window", old.clone(), Some(true), Some("to 0.6.0"), 2),
-            ("before the window, and silent", old.clone(), None, Some("stop all members"), 2),
+            ("too old", release_of(ClusterVersion::V8), Some(true), Some("version V9"), 2),
         ] {
-            let required_features = (1, serde_json::from_str(r#"["settings","later"]"#).unwrap());
-            let mut table = PeerTable { required_features, ..PeerTable::default() };
+            let mut table = PeerTable::default();
             for (id, program, is_fit_to_lead) in [
                 (2, &current, Some(true)),
                 (3, &program, is_fit_to_lead),
@@ -226,7 +193,6 @@ mod tests {
             table.excluded = table.compute_exclusions();
             assert_eq!(table.excluded.len(), usize::from(reason.is_some()), "{claim}");
             assert!(reason.is_none_or(|reason| table.excluded[&3].contains(reason)), "{claim}");
-            assert_eq!(table.unsupported_peer_message().is_some(), program == old, "{claim}");
             assert_eq!(table.best_successor(&raft_status()), Some(successor), "{claim}");
         }
     }
@@ -250,20 +216,6 @@ mod tests {
             raft.id = leader;
             assert_eq!(table.best_successor(&raft), Some(successor));
         }
-    }
-
-    #[test]
-    fn new_requirement_excludes_a_peer_only_after_another_probe() {
-        let features = |names: &str| serde_json::from_str(names).unwrap();
-        let mut table = PeerTable::default();
-        table.set_required_features(1, features(r#"["settings"]"#));
-        table.row_mut(2).release = supported_release(r#"["settings"]"#);
-        table.row_mut(3).release = supported_release("[]");
-        table.set_required_features(2, features(r#"["settings","later"]"#));
-        assert!(table.compute_exclusions().keys().eq(&[3]));
-        table.row_mut(2).release = supported_release(r#"["settings"]"#);
-        table.set_required_features(3, features(r#"["settings","later"]"#));
-        assert!(table.compute_exclusions().keys().eq(&[2, 3]));
     }
 
     #[test]

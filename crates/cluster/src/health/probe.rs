@@ -1,7 +1,7 @@
 //! The health probe that members send each other every second.
 //!
 //! The response is a [`PeerClockAndLeaderFitness`] in postcard, followed by [`HealthProbeDetails`]
-//! in JSON. The details of a release before the upgrade window are missing or incomplete.
+//! in JSON.
 
 use super::{
     retained_state_range::StateHistoryRange, supported_features::ReleaseCapabilities,
@@ -117,23 +117,6 @@ pub(crate) struct ReadinessReport {
 }
 
 impl HealthProbeDetails {
-    /// Decodes the details. Returns `None` for those of an unsupported release.
-    fn decode(json: &[u8]) -> Result<Option<Self>, MalformedMessageError> {
-        #[derive(Deserialize)]
-        struct Release {
-            capabilities: ReleaseCapabilities,
-        }
-
-        if json.is_empty() {
-            return Ok(None);
-        }
-        let release: Release = wire_messages::from_json(json)?;
-        if !release.capabilities.is_supported_release() {
-            return Ok(None);
-        }
-        wire_messages::from_json(json).map(Some)
-    }
-
     /// Returns the fields that the comparison of chains evaluates.
     pub(super) fn chain_report(&self) -> PeerChainReport {
         PeerChainReport {
@@ -153,14 +136,14 @@ impl HealthProbeDetails {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MemberHealthResponse {
     pub(crate) condition: PeerClockAndLeaderFitness,
-    /// The details; `None` if the member runs an unsupported release.
-    pub(crate) details: Option<HealthProbeDetails>,
+    /// The member's features and chain.
+    pub(crate) details: HealthProbeDetails,
 }
 
 impl MemberHealthResponse {
     /// Encodes the response for the wire.
     pub(crate) fn encode(&self) -> Bytes {
-        let details = self.details.as_ref().map(wire_messages::to_json).unwrap_or_default();
+        let details = wire_messages::to_json(&self.details);
         [wire_messages::to_postcard(&self.condition), details].concat().into()
     }
 }
@@ -180,7 +163,7 @@ impl TypedPeerRequest for HealthProbe {
     fn decode_response(bytes: Bytes) -> Result<MemberHealthResponse, MalformedMessageError> {
         let (condition, rest) =
             postcard::take_from_bytes(&bytes).map_err(MalformedMessageError::new)?;
-        Ok(MemberHealthResponse { condition, details: HealthProbeDetails::decode(rest)? })
+        Ok(MemberHealthResponse { condition, details: wire_messages::from_json(rest)? })
     }
 }
 
@@ -199,7 +182,6 @@ mod tests {
             &HealthProbe { block: Some(7), is_for_readiness: true, ..HealthProbe::default() }
                 .encode(),
         );
-        let unsupported = MemberHealthResponse { condition: CONDITION, details: None };
         let details = HealthProbeDetails {
             capabilities: serde_json::from_str(r#"["cluster version V6"]"#).unwrap(),
             point: HeadAtLogIndex { index: 9, number: 3, hash: B256::ZERO, exact: Some((2, 5)) },
@@ -218,20 +200,13 @@ mod tests {
             block_clock_ms: None,
             founding: None,
         };
-        let mut detailed = MemberHealthResponse { condition: CONDITION, details: Some(details) };
-        for (name, response) in [("response", &unsupported), ("response_with_details", &detailed)] {
-            blockraft_test_support::assert_golden_bytes(
-                PeerMessageKind::Fitness,
-                name,
-                &response.encode(),
-            );
-        }
-
-        // Only the details of a supported release are decoded.
-        detailed.details.as_mut().unwrap().capabilities = ReleaseCapabilities::local().clone();
-        for response in [unsupported, detailed] {
-            assert_eq!(HealthProbe::decode_response(response.encode()), Ok(response));
-        }
+        let response = MemberHealthResponse { condition: CONDITION, details };
+        blockraft_test_support::assert_golden_bytes(
+            PeerMessageKind::Fitness,
+            "response_with_details",
+            &response.encode(),
+        );
+        assert_eq!(HealthProbe::decode_response(response.encode()), Ok(response));
     }
 
     #[test]
@@ -248,15 +223,5 @@ mod tests {
         ] {
             blockraft_test_support::assert_golden_bytes(PeerMessageKind::Fitness, name, &bytes);
         }
-    }
-
-    #[test]
-    fn release_without_cluster_version_7_has_no_details() {
-        let details = br#"{"capabilities":["settings","cluster version V6"],"leads":true}"#;
-        let bytes = [&wire_messages::to_postcard(&CONDITION)[..], details].concat();
-        assert_eq!(
-            HealthProbe::decode_response(bytes.into()),
-            Ok(MemberHealthResponse { condition: CONDITION, details: None })
-        );
     }
 }

@@ -3,7 +3,7 @@
 use blockraft_api::WriteStopCause;
 use serde::{Deserialize, Serialize};
 
-/// The parts of a write that one member cannot perform. Releases before 0.6.0 report none.
+/// The parts of a write that one member cannot perform.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct WriteImpediments {
@@ -17,7 +17,7 @@ pub(crate) struct WriteImpediments {
     pub(crate) lacks_disk_space: bool,
     /// Whether the member keeps failing to build a block that no other member has built either.
     pub(crate) fails_to_build: bool,
-    /// The log index of the last test method before the failed build. Release 0.6.0 omits it.
+    /// The log index of the last test method before the failed build.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) failed_after_command: Option<u64>,
 }

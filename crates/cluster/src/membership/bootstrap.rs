@@ -170,8 +170,7 @@ impl ClusterBootstrapTask {
     /// peer.
     fn report_wait_reason(&self, reason: &str) {
         let has_log = self.monitor.raft.borrow().last_log_index.is_some();
-        let is_reported =
-            !has_log && self.monitor.lock_table().unsupported_peer_message().is_none();
+        let is_reported = !has_log && self.monitor.lock_table().excluded.is_empty();
         self.monitor.faults.set(
             ReadinessFault::NoRaftLog,
             is_reported.then(|| format!("this node has not joined a cluster yet: {reason}")),
@@ -197,7 +196,7 @@ impl ClusterBootstrapTask {
             let may_have_former_cluster = self.was_dialled_by_cluster(&responses)
                 || !self.has_listened_long_enough(&local, started_at);
             let step = founder.next_step(&local, &responses, may_have_former_cluster);
-            let refusal = self.monitor.lock_table().unsupported_peer_message();
+            let refusal = self.monitor.lock_table().excluded.values().next().cloned();
             let plan = match (step, refusal) {
                 (step @ ClusterBootstrapStep::Join(_), _) | (step, None) => step,
                 (_, Some(refusal)) => ClusterBootstrapStep::Wait(refusal),

@@ -1,14 +1,10 @@
 //! Refuses the requests of members whose release cannot share this cluster.
 //!
-//! Such a release cannot be trusted to exclude itself: it may predate the upgrade window, or start
-//! on a directory whose settings it cannot read. The other members therefore send it no Raft
-//! messages and refuse those that it sends, as if it were down.
+//! Such a release cannot be trusted to exclude itself, because it may start on a directory whose
+//! settings it cannot read. The other members therefore send it no Raft messages and refuse those
+//! that it sends, as if it were down.
 
-use crate::{
-    compat::unsupported_release,
-    health::{peer_monitor::PeerMonitor, probe::HealthProbe},
-};
-use blockraft_pipeline::peers::PeerMessageKind;
+use crate::health::{peer_monitor::PeerMonitor, probe::HealthProbe};
 use blockraft_primitives::NodeId;
 use blockraft_raft::{PeerHandlerError, PeerRequestHandler, PeerTrafficClass};
 use bytes::Bytes;
@@ -19,9 +15,6 @@ use tokio::time::{Instant, timeout};
 /// How long a vote or a heartbeat on a new connection waits for a probe of its sender. Over a
 /// longer round trip only the periodic probes are used, so that elections stay quick.
 const RELEASE_CHECK_TIMEOUT: Duration = Duration::from_millis(50);
-/// How long the startup request of an unsupported release waits for a probe of its sender. Its
-/// sender waits one second for the response.
-const STARTUP_RELEASE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A transport handler that refuses the requests of incompatible releases, and passes all others to
 /// `inner`.
@@ -46,35 +39,17 @@ impl PeerRequestHandler for PeerVersionFilter {
         kind: u8,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, PeerHandlerError>> {
-        if unsupported_release::is_obsolete_request(plane, kind, &payload) {
-            self.monitor.mark_unsupported(peer, Instant::now());
-            let reason = unsupported_release::unsupported_release_message(peer);
-            return ready(Err(PeerHandlerError(reason))).boxed();
-        }
-        if unsupported_release::is_legacy_startup_request(plane, kind, &payload)
-            && needs_release_check(&self.monitor, peer)
-        {
-            let monitor = self.monitor.clone();
-            let inner = self.inner.clone();
-            return async move {
-                probe_peer_release(&monitor, peer, STARTUP_RELEASE_CHECK_TIMEOUT).await;
-                // After a refusal, the peer would assume that no member has a log, and bootstrap a
-                // cluster.
-                inner.handle(peer, plane, kind, payload).await
-            }
-            .boxed();
-        }
         if plane == PeerTrafficClass::Control && needs_release_check(&self.monitor, peer) {
             let monitor = self.monitor.clone();
             let inner = self.inner.clone();
             return async move {
-                probe_peer_release(&monitor, peer, RELEASE_CHECK_TIMEOUT).await;
-                check_peer_allowed(&monitor, peer, plane, kind)?;
+                probe_peer_release(&monitor, peer).await;
+                check_peer_allowed(&monitor, peer, plane)?;
                 inner.handle(peer, plane, kind, payload).await
             }
             .boxed();
         }
-        match check_peer_allowed(&self.monitor, peer, plane, kind) {
+        match check_peer_allowed(&self.monitor, peer, plane) {
             Ok(()) => self.inner.handle(peer, plane, kind, payload),
             Err(refusal) => ready(Err(refusal)).boxed(),
         }
@@ -89,10 +64,10 @@ fn needs_release_check(monitor: &PeerMonitor, peer: NodeId) -> bool {
     probed_at.is_none_or(|at| dialled.is_some_and(|dialled| dialled < at.elapsed()))
 }
 
-/// Probes a peer for at most `probe_timeout`. The result is recorded in the peer table.
-async fn probe_peer_release(monitor: &PeerMonitor, peer: NodeId, probe_timeout: Duration) {
+/// Probes a peer for at most [`RELEASE_CHECK_TIMEOUT`]. The result is recorded in the peer table.
+async fn probe_peer_release(monitor: &PeerMonitor, peer: NodeId) {
     let sent_at = Instant::now();
-    let _ = timeout(probe_timeout, monitor.probe(peer, HealthProbe::default())).await;
+    let _ = timeout(RELEASE_CHECK_TIMEOUT, monitor.probe(peer, HealthProbe::default())).await;
     // Later messages on this connection do not wait again, even if the peer was silent.
     monitor.lock_table().row_mut(peer).probed_at = Some(sent_at);
 }
@@ -101,15 +76,13 @@ fn check_peer_allowed(
     monitor: &PeerMonitor,
     peer: NodeId,
     plane: PeerTrafficClass,
-    kind: u8,
 ) -> Result<(), PeerHandlerError> {
-    let table = monitor.lock_table();
-    let Some(reason) = table.excluded.get(&peer) else { return Ok(()) };
-    // A peer that was just upgraded would mistake a refused probe for an unsupported release here.
-    // Introductions keep a restored node from serving a second chain.
-    let is_always_served =
-        [PeerMessageKind::Fitness as u8, PeerMessageKind::Introduction as u8].contains(&kind);
-    let is_served = matches!(plane, PeerTrafficClass::Data | PeerTrafficClass::Execution)
-        && (is_always_served || !table.is_unsupported(peer));
-    if is_served { Ok(()) } else { Err(PeerHandlerError(reason.clone())) }
+    // Probes notice an upgrade, and introductions keep a restored node from serving a second chain.
+    if matches!(plane, PeerTrafficClass::Data | PeerTrafficClass::Execution) {
+        return Ok(());
+    }
+    match monitor.lock_table().excluded.get(&peer) {
+        Some(reason) => Err(PeerHandlerError(reason.clone())),
+        None => Ok(()),
+    }
 }

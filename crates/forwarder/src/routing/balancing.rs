@@ -119,24 +119,17 @@ impl ForwarderRouting {
     }
 
     /// Checks that a member serves the divided requests as the primary would. Their history may
-    /// differ if both report it, because another member then completes the responses.
+    /// differ, because another member then completes the responses.
     fn compare_with_primary(&self, index: usize) -> Result<(), Exclusion> {
         let profiles = self.members[index].profile().zip(self.members[self.primary].profile());
-        let (own, primary) = profiles.ok_or(Exclusion::EarlierRelease)?;
-        let is_history_known = own.retention.is_some() && primary.retention.is_some();
-        let retention = [MemberProfile::STATES_SETTING, MemberProfile::BLOCKS_SETTING];
-        let ignored: &[&str] = if is_history_known { &retention } else { &[] };
+        let (own, primary) = profiles.ok_or(Exclusion::NestedForwarder)?;
+        let ignored = [MemberProfile::STATES_SETTING, MemberProfile::BLOCKS_SETTING];
 
         let access = own.access.differences(&primary.access);
         if let Some(names) =
-            access.or_else(|| own.limits.differences_except(&primary.limits, ignored))
+            access.or_else(|| own.limits.differences_except(&primary.limits, &ignored))
         {
             return Err(Exclusion::OtherSettings(names));
-        }
-        let lacks_history = own.lacks_blocks_below > primary.lacks_blocks_below
-            || own.lacks_states_below > primary.lacks_states_below;
-        if lacks_history && !is_history_known {
-            return Err(Exclusion::LacksHistory);
         }
         Ok(())
     }

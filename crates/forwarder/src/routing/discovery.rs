@@ -16,7 +16,7 @@ impl ForwarderRouting {
             return Ok(());
         }
 
-        let own = member.profile().ok_or(Exclusion::EarlierRelease)?;
+        let own = member.profile().ok_or(Exclusion::NestedForwarder)?;
         let given = self.given_profile.as_ref().ok_or(Exclusion::Incomparable)?;
         if own.may_expose_more_than(given) && self.have_given_members_left() {
             return Err(Exclusion::WiderAccess);

@@ -14,11 +14,11 @@ pub(crate) struct HistorySource {
 }
 
 impl ForwarderRouting {
-    /// Returns a member's configured retention, less the history that it lacks; `None` for a
-    /// release that reports none.
+    /// Returns a member's configured retention, less the history that it lacks; `None` for
+    /// another forwarder.
     pub(crate) fn history(&self, index: usize) -> Option<HistoryRetention> {
         let profile = self.members[index].profile()?;
-        let retention = profile.retention?;
+        let retention = profile.retention;
         let count = |retained: u64, lacks_below: u64| {
             if lacks_below == 0 {
                 return retained;

@@ -338,7 +338,7 @@ fn rules_of_all_voters_count_once_the_given_member_has_left_unless_they_expose_m
             membership: MembershipReport::from_header(&membership_header(B256::ZERO, &ids)),
             ..with_profile(member, |profile| {
                 profile.access = setting(access);
-                profile.exposure = Some(exposure.clone());
+                profile.exposure = exposure.clone();
                 profile.replicating_members = vec![(2, "node2:1".into()), (3, "node3:1".into())];
             })
         }

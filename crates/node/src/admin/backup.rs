@@ -38,13 +38,12 @@ const PART_RESPONSE_KIND: u8 = 0;
 /// The kind byte of a response that carries the text of an error.
 const ERROR_RESPONSE_KIND: u8 = 1;
 /// The first response byte of a backup for a chain that a consensus client drives, or that follows
-/// another chain. Other chains, and release 0.2.0, respond with 0.
+/// another chain. Other chains respond with 0.
 const HAS_CONSENSUS_CLIENT: u8 = 1;
 /// The faults under which a member's data may differ from the cluster's. A member without a leader
 /// can still be backed up.
-const DISQUALIFYING_FAULTS: [ReadinessFault; 6] = [
+const DISQUALIFYING_FAULTS: [ReadinessFault; 5] = [
     ReadinessFault::StateDamaged,
-    ReadinessFault::MissingFeatures,
     ReadinessFault::StateTransferPending,
     ReadinessFault::ContestedChain,
     ReadinessFault::LeaderChainDiffers,
@@ -63,8 +62,7 @@ pub struct LiveBackupSource {
 }
 
 impl LiveBackupSource {
-    /// Connects to the node and requests a backup. A node of a release before 0.2.0 closes the
-    /// connection.
+    /// Connects to the node and requests a backup.
     pub fn connect(datadir: &Path) -> Result<Self, OperatorRequestError> {
         let not_running =
             |source| OperatorRequestError::NodeNotRunning { datadir: datadir.to_owned(), source };
@@ -72,9 +70,7 @@ impl LiveBackupSource {
         let mut stream = UnixStream::connect(&socket_path.path).map_err(not_running)?;
         stream.write_all(&encode_json_line(&OperatorRequest::Backup))?;
         let mut kind = [0];
-        if stream.read(&mut kind)? == 0 {
-            return Err(OperatorRequestError::ConnectionClosed);
-        }
+        stream.read_exact(&mut kind)?;
         let has_consensus_client = kind == [HAS_CONSENSUS_CLIENT];
         Ok(Self {
             stream,

@@ -27,8 +27,8 @@ pub fn read_raft_log_summary(
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum ClusterRecovery {
-    /// Founds a new cluster, which continues the old chain. It has this cluster id, which may be the
-    /// old one, and the member gets a new Raft id.
+    /// Founds a new cluster, which continues the old chain. It has this cluster id, which may be
+    /// the old one, and the member gets a new Raft id.
     NewCluster(B256),
     /// Lets the only voter continue from its database, without the entries that its log has lost.
     /// Replicas leave the membership, because they may have those entries.

@@ -5,7 +5,6 @@ use super::{
     StateScrubReport,
     shard_rebuild::{repair_state_with, roll_forward_from_log},
 };
-use blockraft_cluster::compat::unsupported_release;
 use blockraft_pipeline::peers::{PeerStateSource, fetch_transfer_part};
 use blockraft_primitives::node_number_from_raft_id;
 use blockraft_raft::{PeerTransport, PeerTransportConfig, TaskSpawner, TransportSecurity};
@@ -53,13 +52,6 @@ pub fn repair_state_from_peer(
             )));
         }
         transport.set_address(id, &peer.address);
-        let summary = fetch_transfer_part(&transport, id, StateTransferRequest::Summary);
-        let probe = runtime.block_on(summary);
-        if probe.is_err_and(|error| unsupported_release::donor_lacks_state_transfer(&error)) {
-            return Err(failed(
-                "the peer's release is too old to serve the state: upgrade it".to_owned(),
-            ));
-        }
         let mut source = PeerStateSource::new(transport.clone(), id, spawner.shutdown.clone());
         let pulled = maintenance.rebuild_from_peer(shards, &mut source, on_fetch_progress);
         pulled.map_err(|error| failed(error.to_string()))?;

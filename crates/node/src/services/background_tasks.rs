@@ -19,7 +19,7 @@ use blockraft_cluster::{
         MembershipReconciler, PeerAddressAnnouncer, SplitBrainDetector, is_cluster_built_chain,
     },
     settings::SettingsService,
-    state_sync::{StateTransferTask, record_leaderships},
+    state_sync::StateTransferTask,
 };
 use blockraft_execution::TxTimeoutWatchdog;
 use blockraft_external_blocks::{
@@ -195,7 +195,7 @@ impl NodeTaskHandles {
 
 impl TaskLauncher<'_> {
     /// Starts the task that pulls the state when the leader's log does not reach back to this
-    /// member, and the one that lets such a member prove its position.
+    /// member.
     fn start_state_transfer(
         &self,
         consensus: &RaftService,
@@ -208,8 +208,6 @@ impl TaskLauncher<'_> {
             monitor: self.monitor.clone(),
         };
         self.spawner.spawn_critical("transfer task", task.run(cluster.clone()));
-        let recording = record_leaderships(consensus.application.clone(), self.peers.raft.clone());
-        spawn_guarded(self.spawner, "leadership task", recording);
     }
 
     /// Starts the task that bootstraps or joins a cluster. The receiver gets its refusal to found a

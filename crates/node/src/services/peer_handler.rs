@@ -3,9 +3,7 @@
 use super::background_tasks::NodeTaskHandles;
 use crate::development::fork_base;
 use blockraft_api::{ClusterStatus, RequestDeadline};
-use blockraft_cluster::{
-    compat::unsupported_release, maintenance::block_storage, membership::changes,
-};
+use blockraft_cluster::{maintenance::block_storage, membership::changes};
 use blockraft_pipeline::{
     accept::recover_senders,
     observe::WorkForPeersTotals,
@@ -134,9 +132,6 @@ impl NodeTaskHandles {
                 WorkForPeersTotals::add(&self.chain.shared_work.recovered_senders, signed.len());
                 let senders = spawn_blocking(move || recover_senders(&signed)).await;
                 PeerResponse::RecoveredSenders(senders.map_err(handler_error)?)
-            }
-            PeerRequest::Status => {
-                unsupported_release::respond_to_status(&self.chain.store, &self.cluster_status())
             }
             PeerRequest::ReadIndex => self.serve_barrier().await,
             PeerRequest::FetchPayload(hash) => {

@@ -57,21 +57,11 @@ pub(super) async fn open_storage(
         }
         check_block_source(&config, &store)?;
         resolve_inherited_take_over(&config, &store)?;
-        if config.block_production.root_sharing_flag_given {
-            tracing::warn!(
-                "--root-sharing has no effect: the leader always computes the state root; remove the flag"
-            );
-        }
         if config.block_production.empty_block_time_ms.is_some()
             && config.chain_kind(&store).mode == MemberMode::ConsensusClient
         {
             tracing::warn!(
                 "--empty-block-time has no effect: the consensus client decides when blocks are made; remove the flag"
-            );
-        }
-        if config.storage.trie_checkpoint {
-            tracing::warn!(
-                "--trie-checkpoint has no effect: the state trie is always kept on disk; remove the flag"
             );
         }
         let block_options = ChainOptions {

@@ -11,8 +11,6 @@ pub enum ReadinessFault {
     DataDirMissing,
     /// The state on disk is damaged.
     StateDamaged,
-    /// The log requires a feature that this release lacks.
-    MissingFeatures,
     /// The member must abandon its chain, but has no room to retain its database as a retired (set
     /// aside) copy.
     RetirementBlocked,
@@ -46,7 +44,6 @@ impl ReadinessFault {
             self,
             Self::DataDirMissing
                 | Self::StateDamaged
-                | Self::MissingFeatures
                 | Self::RetirementBlocked
                 | Self::StateTransferPending
                 | Self::SplitBrain

@@ -93,12 +93,6 @@ blockraft_raft_wal_append_entries Log entries in one durable write.
 blockraft_raft_wal_bytes_total Bytes written to the Raft log.
 blockraft_raft_wal_fsync_duration_seconds Time of one durable write of the Raft log.
 blockraft_ready 1 while `/readyz` answers 200.
-blockraft_root_catch_ups_total Always 0: the leader computes the state root alone.
-blockraft_root_decisions_total Always 0: the leader computes the state root alone.
-blockraft_root_partition_map_epoch Always 0: the leader computes the state root alone.
-blockraft_root_units_hashed_total Always 0: the leader computes the state root alone.
-blockraft_root_units_refused_total Always 0: the leader computes the state root alone.
-blockraft_root_units_total Always 0: the leader computes the state root alone.
 blockraft_rpc_server_call_duration_seconds Time to answer one call, by method.
 blockraft_rpc_server_calls_failed_total Calls answered with an error, by method.
 blockraft_rpc_server_calls_started_total Calls taken, by method.
@@ -152,7 +146,6 @@ pub fn install_metrics_recorder() -> Result<PrometheusHandle, BuildError> {
     )?;
     let recorder = builder.build_recorder();
     let handle = recorder.handle();
-    metrics::with_local_recorder(&recorder, register_deprecated_metrics);
     // Another node of this process may have been quicker: then its registry serves both.
     if metrics::set_global_recorder(recorder).is_ok() {
         let _ = PROMETHEUS_HANDLE.set(handle.clone());
@@ -165,17 +158,6 @@ pub fn install_metrics_recorder() -> Result<PrometheusHandle, BuildError> {
     // An alert sees the first increase only if the counter was exported before.
     metrics::counter!("blockraft_txpool_evicted_transactions_total").increment(0);
     Ok(PROMETHEUS_HANDLE.get().cloned().unwrap_or(handle))
-}
-
-/// Registers the metrics of the removed sharing of state root computation at zero, so that
-/// dashboards and alerts of earlier releases still find them.
-fn register_deprecated_metrics() {
-    metrics::counter!("blockraft_root_catch_ups_total").increment(0);
-    metrics::counter!("blockraft_root_decisions_total").increment(0);
-    metrics::counter!("blockraft_root_units_hashed_total").increment(0);
-    metrics::counter!("blockraft_root_units_refused_total").increment(0);
-    metrics::counter!("blockraft_root_units_total").increment(0);
-    metrics::gauge!("blockraft_root_partition_map_epoch").set(0.0);
 }
 
 /// Aggregates histogram samples periodically, for as long as it is polled. Otherwise only a scrape

@@ -68,7 +68,7 @@ impl TypedPeerRequest for PeerRequest {
             Self::SubmitTransactions(_) | Self::ProposeEntry(_) => NO_LEADER_TIMEOUT_MS,
             Self::ExecuteWorkUnit(_) => WORK_UNIT_TIMEOUT_MS,
             Self::RecoverSenders(_) => SENDER_RECOVERY_TIMEOUT_MS,
-            Self::Status | Self::ReadIndex | Self::FetchPayload(_) => PEER_LOOKUP_TIMEOUT_MS,
+            Self::ReadIndex | Self::FetchPayload(_) => PEER_LOOKUP_TIMEOUT_MS,
         })
     }
 

@@ -11,7 +11,7 @@ use super::{
 use crate::{apply::persister::PersistenceService, chain::ReplicatedChain, error::ChainError};
 use alloy_primitives::B64;
 use blockraft_primitives::{
-    AppliedLogPosition, ClusterVersion, DevelopmentCommand, LogEntry, NodeId, is_dev_command_entry,
+    AppliedLogPosition, DevelopmentCommand, LogEntry, NodeId, is_dev_command_entry,
     is_tx_admission_entry,
 };
 use blockraft_raft::{
@@ -265,8 +265,7 @@ impl RaftApplication for ChainRaftApplication {
     }
 
     fn first_entry_as_leader(&self) -> Option<Bytes> {
-        (self.chain.store.settings().cluster_version() >= ClusterVersion::V5)
-            .then(|| LogEntry::Leadership { id: B64::random().into() }.encode().into())
+        Some(LogEntry::Leadership { id: B64::random().into() }.encode().into())
     }
 
     fn persisted_position(&self) -> AppliedLogPosition {

@@ -9,7 +9,7 @@ use crate::{
 use alloy_consensus::Transaction as _;
 use alloy_eips::Typed2718;
 use blockraft_primitives::{
-    ClusterVersion, InstantBlockLogEntry, LogEntry, Transaction, TxAdmissionBatch,
+    InstantBlockLogEntry, LogEntry, Transaction, TxAdmissionBatch,
     limits::{INSTANT_BLOCK_GAS_MAX, INSTANT_BLOCK_TX_COUNT_MAX},
 };
 
@@ -25,7 +25,6 @@ impl<C> BlockProducer<C> {
         self.allows_instant_blocks
             && self.leader.can_start_instant_block(cx.now.monotonic)
             && is_small_batch(batch)
-            && cx.chain.settings().cluster_version() >= ClusterVersion::V3
             && last_log_index <= applied_index_or_zero(cx.chain)
             && !self.has_executable_transactions(cx.chain)
     }

@@ -24,7 +24,7 @@ use blockraft_primitives::{
     StateDumpBlock, SubmittedPayload, Transaction, TransactionDropReason, TxAdmissionBatch,
     is_submitted_payload_entry,
 };
-use blockraft_replica::{PeerMessageError, PeerNodeStatus, PeerRequest, PeerResponse};
+use blockraft_replica::{PeerMessageError, PeerRequest, PeerResponse};
 use blockraft_scheduler::{
     ExecutionJobId, PayloadExecutionTask, PoolExecutionTask, RefusedWorkUnit, WorkUnit,
     WorkUnitFencingToken, WorkUnitId, WorkUnitRefusal, WorkUnitResult, WorkUnitTask,
@@ -505,7 +505,6 @@ fn peer_request_encoding_is_stable() {
             "request_submit",
             PeerRequest::SubmitTransactions(TxAdmissionBatch { transactions: transactions() }),
         ),
-        ("request_status", PeerRequest::Status),
         ("request_propose", PeerRequest::ProposeEntry(LogEntry::Forkchoice(forkchoice()).encode())),
         ("request_execute", PeerRequest::ExecuteWorkUnit(unit())),
         ("request_execute_again", PeerRequest::ExecuteWorkUnit(second_round_unit())),
@@ -526,14 +525,6 @@ fn peer_response_encoding_is_stable() {
     verdicts.extend(pool_errors().into_iter().map(Err));
     let more = more_pool_errors().into_iter().map(Err).collect();
     let below = vec![Err(PoolError::BelowBaseFee { fee_cap: 6, base_fee: 7 })];
-    let status = PeerNodeStatus {
-        node: 2,
-        term: 4,
-        leader: Some(1),
-        applied_index: 1000,
-        head_number: 500,
-        head_hash: WORD,
-    };
     for (name, response) in [
         ("response_verdicts", PeerResponse::AdmissionVerdicts(verdicts)),
         ("response_verdicts_of_fees", PeerResponse::AdmissionVerdicts(more)),
@@ -547,7 +538,6 @@ fn peer_response_encoding_is_stable() {
         ("response_state_read", PeerResponse::Refused(TxBatchRefusal::StateRead)),
         ("response_batch_too_large", PeerResponse::Refused(TxBatchRefusal::BatchTooLarge)),
         ("response_outcome_unknown", PeerResponse::Refused(TxBatchRefusal::OutcomeUnknown)),
-        ("response_status", PeerResponse::Status(status)),
         ("response_proposed", PeerResponse::Proposed { accepted: true }),
         ("response_recovered", PeerResponse::RecoveredSenders(vec![Some(ALICE), None])),
         ("response_reached", PeerResponse::ReadIndex { index: 1000 }),

@@ -26,7 +26,8 @@ pub struct ForwardedRequestId {
     pub sequence: u64,
     /// The number of earlier attempts that may have reached a member.
     pub attempt: u32,
-    /// Unused, and sent as 0. Members up to release 0.7.0 require it.
+    /// Unused, and sent as 0. Members of release 0.8.0 require it.
+    #[serde(default)]
     pub lost_poll_count: u64,
 }
 
@@ -40,7 +41,7 @@ pub struct RequestStamp {
     /// `None` if the request has no filter method.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub polls: Option<GrantedPolls>,
-    /// The filters that the request names. Releases before 0.7.0 neither send nor read them.
+    /// The filters that the request names.
     #[serde(default, skip_serializing_if = "ForwardedFilters::is_empty")]
     pub filters: ForwardedFilters,
 }
@@ -61,7 +62,8 @@ pub struct DeadlineExtension {
 pub struct ClockReport {
     /// The time of the report.
     pub now: ProcessClockTime,
-    /// Whether every member that can become the leader checks the deadlines of forwarded requests.
+    /// Unused, and sent as `true`. Forwarders of release 0.8.0 require it.
+    #[serde(default)]
     pub are_deadlines_enforced: bool,
 }
 

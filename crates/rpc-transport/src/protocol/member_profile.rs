@@ -31,10 +31,10 @@ pub struct MemberProfile {
     /// Whether a leader has contradicted the member's log, so that it serves no position.
     #[serde(default)]
     pub is_quarantined: bool,
-    /// The configured retention; `None` from release 0.6.0.
-    pub retention: Option<HistoryRetention>,
-    /// The methods that clients can reach; `None` from release 0.6.0.
-    pub exposure: Option<MemberExposure>,
+    /// The configured retention.
+    pub retention: HistoryRetention,
+    /// The methods that clients can reach.
+    pub exposure: MemberExposure,
 }
 
 /// The amount of history at a member, ordered by blocks and then by states.
@@ -76,12 +76,8 @@ impl MemberProfile {
 
     /// Returns whether this member may lack a key of `other`, or serve a further namespace.
     pub fn may_expose_more_than(&self, other: &Self) -> bool {
-        let (Some(own), Some(former)) = (&self.exposure, &other.exposure) else {
-            return [Self::KEYS_SETTING, "--http.api"]
-                .iter()
-                .any(|name| self.access.0.get(*name) != other.access.0.get(*name));
-        };
-
+        let own = &self.exposure;
+        let former = &other.exposure;
         let adds_namespace = !former.namespaces.is_empty()
             && (own.namespaces.is_empty()
                 || own.namespaces.iter().any(|name| !former.namespaces.contains(name)));

@@ -13,7 +13,7 @@ pub const POSITION_HEADER: HeaderName = HeaderName::from_static("x-blockraft-pos
 /// The request header with a [`MinPosition`].
 pub const MIN_POSITION_HEADER: HeaderName = HeaderName::from_static("x-blockraft-min-position");
 /// The response header of a member that has not reached a [`MinPosition`], and has run no call.
-/// It holds a [`PositionMiss`], or `1` from release 0.6.0.
+/// It holds a [`PositionMiss`].
 pub const BEHIND_HEADER: HeaderName = HeaderName::from_static("x-blockraft-behind");
 
 /// The longest wait of one attempt for a position, in milliseconds. It is shorter than a write's
@@ -26,7 +26,7 @@ pub struct MinPosition {
     /// The index of the entry.
     pub index: u64,
     /// The id of the entry's leadership. Without one, a member also serves the request after a read
-    /// barrier, as release 0.6.0 always does.
+    /// barrier.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leadership: Option<u64>,
     /// How long the member waits before it returns the request.

@@ -16,8 +16,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 /// The handshake header that requests and confirms a WebSocket whose subscriptions can be resumed
 /// on another member. An incompatible change needs another name.
 pub const RESUMABLE_HEADER: HeaderName = HeaderName::from_static("x-blockraft-resumable");
-/// The value of [`RESUMABLE_HEADER`] that both sides send. Forwarders before release 0.6.0 send
-/// `1`, and are refused.
+/// The value of [`RESUMABLE_HEADER`] that both sides send.
 pub const RESUMABLE_WITH_POSITIONS: &str = "2";
 /// An upper bound on the encoded size of a control line without filter cursors, in bytes.
 pub const CONTROL_LINE_BYTES_MAX: usize = 1024;
@@ -41,9 +40,10 @@ pub enum ForwarderControlLine {
         /// The point up to which notifications have been sent.
         cursor: Option<HeadHistoryCursor>,
     },
-    /// Requests a [`MemberControlLine::Pong`], optionally after a read barrier.
+    /// Requests a [`MemberControlLine::Pong`].
     Ping {
-        /// Whether a read barrier comes first. Only forwarders of release 0.6.0 request one.
+        /// Unused, and sent as `false`. Members of release 0.8.0 require it.
+        #[serde(default)]
         barrier: bool,
     },
 }
@@ -68,8 +68,7 @@ pub enum MemberControlLine {
     Behind {
         /// The request's sequence number.
         sequence: u64,
-        /// The reason, which release 0.6.0 omits.
-        #[serde(default)]
+        /// The reason.
         miss: PositionMiss,
     },
     /// The rest of the WebSocket message is a notification of this subscription.
@@ -82,7 +81,7 @@ pub enum MemberControlLine {
         id: U128,
         /// The point up to which notifications have been sent.
         cursor: HeadHistoryCursor,
-        /// The member's position, which covers the cursor; `None` before release 0.7.0.
+        /// The member's position, which covers the cursor.
         position: Option<VisibleLogPosition>,
     },
     /// The subscription cannot continue. The body is its last notification.
@@ -92,7 +91,8 @@ pub enum MemberControlLine {
     },
     /// The response to a [`ForwarderControlLine::Ping`].
     Pong {
-        /// Whether a requested read barrier has succeeded.
+        /// Unused, and sent as `false`. Forwarders of release 0.8.0 require it.
+        #[serde(default)]
         passed_barrier: bool,
     },
 }

@@ -12,7 +12,7 @@ pub struct VisibleLogPosition {
     /// The index of the last entry of any kind.
     pub pool: u64,
     /// The random id of the leadership of both entries, because indexes and terms repeat after
-    /// disks were rolled back. `None` before a log's first leadership, and from release 0.6.0.
+    /// disks were rolled back. `None` before a log's first leadership.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leadership: Option<u64>,
 }

@@ -39,14 +39,14 @@ pub(crate) fn member_profile(api: &RpcApi) -> MemberProfile {
         lacks_states_below: gap_end(store.oldest_state_block(), store.state_retention_blocks()),
         replicating_members,
         is_quarantined: api.backend.is_quarantined(),
-        retention: Some(HistoryRetention {
+        retention: HistoryRetention {
             block_count: store.retained_block_count(),
             state_count: store.state_retention_blocks(),
-        }),
-        exposure: Some(MemberExposure {
+        },
+        exposure: MemberExposure {
             has_test_key: api.key_exchange.as_ref().is_some_and(|keys| keys.has_test_key),
             has_admin_key: api.key_exchange.as_ref().is_some_and(|keys| keys.has_admin_key),
             namespaces: api.namespaces.clone(),
-        }),
+        },
     }
 }

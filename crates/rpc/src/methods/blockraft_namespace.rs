@@ -121,8 +121,8 @@ impl BlockraftApiServer for BlockraftNamespace {
 
     fn settings(&self) -> Result<StoredClusterSettings, ErrorObjectOwned> {
         let record = self.0.store.settings().stored_form().clone();
-        // Followers of 0.3.0 cannot parse a later version, and no follower uses it.
-        let version = record.version.min(ClusterVersion::V3);
+        // Followers of the previous release cannot parse a later version, and no follower uses it.
+        let version = record.version.min(ClusterVersion::OLDEST_SUPPORTED);
         // The allowlists are not public. A follower finds the rules of foreign blocks itself, and
         // has its own log.
         Ok(StoredClusterSettings {

@@ -4,10 +4,8 @@
 use super::allowed_hosts::{is_allowed_host, is_allowed_origin, is_same_host};
 use crate::{
     context::{
-        RpcApi,
-        config::MetricsSource,
-        member_profile::member_profile,
-        proxy_retry::idempotency_key::{RequestDeadlines, are_deadlines_enforced},
+        RpcApi, config::MetricsSource, member_profile::member_profile,
+        proxy_retry::idempotency_key::RequestDeadlines,
     },
     pages::{readiness, web_ui::WebUi},
 };
@@ -141,8 +139,7 @@ impl HttpAccessMiddleware {
             };
             response.insert(ORIGIN_HEADER, to_json_header(&origin));
         }
-        let are_deadlines_enforced = are_deadlines_enforced(&self.api.store);
-        let clock = ClockReport { now: ProcessClockTime::now(), are_deadlines_enforced };
+        let clock = ClockReport { now: ProcessClockTime::now(), are_deadlines_enforced: true };
         response.insert(CLOCK_HEADER, to_json_header(&clock));
 
         if let Some(position) = self.api.backend.visible_position() {

@@ -48,8 +48,7 @@ impl RpcPort {
              after its deadline; send the same signed transaction again"
         };
         let calls = |context| self.respond(context, text, connection, message);
-        let response =
-            self.filter.deadlines.run(&self.filter.api.store, &stamp, context, calls).await;
+        let response = self.filter.deadlines.run(&stamp, context, calls).await;
         let response = response.unwrap_or_else(|| Some(fail_all_calls(text, expired)));
         let (Some(granted), Some(exchange)) = (&stamp.polls, exchange) else {
             return (response, ReturnedCursors::new());
@@ -114,15 +113,9 @@ pub(super) fn accept_forwarder_message(
             }
             .boxed()
         }
-        Some(ForwarderControlLine::Ping { barrier }) => async move {
-            let passed_barrier = barrier && port.filter.api.backend.read_barrier().await.is_ok();
-            session
-                .sender
-                .send(prepend_control_line(
-                    &MemberControlLine::Pong { passed_barrier },
-                    String::new(),
-                ))
-                .await;
+        Some(ForwarderControlLine::Ping { .. }) => async move {
+            let pong = MemberControlLine::Pong { passed_barrier: false };
+            session.sender.send(prepend_control_line(&pong, String::new())).await;
         }
         .boxed(),
         None => {

@@ -26,11 +26,7 @@ pub(crate) fn upgrade_to_websocket(
 ) -> HttpResponse {
     match soketto::handshake::http::Server::new().receive_request(&request) {
         Ok(mut response) => {
-            if let Some(version) = request.headers().get(RESUMABLE_HEADER) {
-                if version != RESUMABLE_WITH_POSITIONS {
-                    let text = "the forwarder runs a release before 0.6.0: upgrade it\n";
-                    return new_http_response(StatusCode::BAD_REQUEST, "text/plain", text);
-                }
+            if request.headers().contains_key(RESUMABLE_HEADER) {
                 connection.is_resumable.store(true, Relaxed);
                 response
                     .headers_mut()

@@ -7,10 +7,7 @@ mod loaded_accounts;
 mod ordinary_files;
 mod state_files;
 
-use super::{
-    harness::{Devnet, blockraft_command, parse_quantity, reserve_ports},
-    upgrade::{NEWEST_UNSUPPORTED_RELEASE, release_binary},
-};
+use super::harness::{Devnet, blockraft_command, parse_quantity, reserve_ports};
 use crate::test_node::TestNode;
 use alloy_primitives::{Address, B256, hex};
 use blockraft_test_support::{NodeProcess, RpcClient, wait_until};
@@ -198,26 +195,6 @@ fn last_loaded_block_has_the_accounts_despite_interval_mining() {
     let chain = start_chain(dir.path(), "dev --datadir chain -b 0.1");
     chain.rpc.call("anvil_loadState", dump);
     assert_eq!(chain.rpc.call("eth_getBalance", json!([PAYEE, "0x64"])), "0x3");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn blocks_are_loaded_only_once_every_member_can_record_them() {
-    let Some(previous) = release_binary(NEWEST_UNSUPPORTED_RELEASE) else { return };
-    let dir = tempfile::tempdir().unwrap();
-    let (_, dump) = write_anvil_state(dir.path());
-    let mut net = Devnet::start_program(&previous, 3, &dir.path().join("net"), &["-b", "0"], &[]);
-    // One upgraded member has no majority, so nothing can raise the cluster's version.
-    net.node(1).stop().await;
-    net.node(1).restart();
-    let rpc = RpcClient::new(&net.node(1).url);
-    wait_until("the upgraded member", || rpc.try_call("eth_blockNumber", json!([])).ok());
-    assert!(rpc.try_call("anvil_loadState", dump.clone()).unwrap_err().contains("on all members"));
-    assert_eq!(rpc.call("eth_blockNumber", json!([])), "0x0");
-
-    net.node(2).restart_gracefully().await;
-    net.node(3).restart_gracefully().await;
-    rpc.call("anvil_loadState", dump);
-    assert!(rpc.try_call("anvil_rollback", json!([1])).unwrap_err().contains("not available"));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use crate::cluster::{
         Devnet, assert_same_chain, eventually, latest_block_number, rpc_call, run_on_datadir,
         signed_transfer, wait_for_receipt,
     },
-    upgrade::{OLDEST_SUPPORTED_RELEASE, PREVIOUS_RELEASE, release_binary},
+    upgrade::previous_release,
 };
 use alloy_primitives::{Address, B256};
 use jsonrpsee::http_client::HttpClient;
@@ -123,17 +123,8 @@ async fn member_that_cannot_unwind_fetches_state_at_runtime_and_at_startup() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn state_transfer_works_from_a_member_of_the_previous_release() {
-    check_state_transfer_from_release(PREVIOUS_RELEASE).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn state_transfer_works_from_a_member_of_the_oldest_supported_release() {
-    check_state_transfer_from_release(OLDEST_SUPPORTED_RELEASE).await;
-}
-
-async fn check_state_transfer_from_release(commit: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let Some(program) = release_binary(commit) else { return };
+    let Some(program) = previous_release() else { return };
     let chain = dir.path().join("chain");
     let flags = ["--block-time", "0.03"];
     let mut net = Devnet::start_program(&program, 3, &chain, &flags, &SHORT_LOG_ENV);

@@ -9,7 +9,7 @@ fn probe(member: usize, replica: usize, retention: HistoryRetention, gas_cap: u6
     ProbeResult {
         voters: (1..=4).filter(|number| *number != replica as u64 + 1).collect(),
         ..with_profile(member, |profile| {
-            profile.retention = Some(retention);
+            profile.retention = retention;
             profile.limits = SettingHashes::new(&[
                 (MemberProfile::BLOCKS_SETTING, retention.block_count.to_string()),
                 (MemberProfile::STATES_SETTING, retention.state_count.to_string()),

@@ -1,9 +1,7 @@
 //! Runs forwarded requests under the deadlines that their forwarder sets and extends.
 
 use blockraft_api::{RequestContext, RequestDeadline};
-use blockraft_primitives::ClusterVersion;
 use blockraft_rpc_transport::protocol::{DeadlineExtension, RequestStamp};
-use blockraft_storage::Store;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -29,13 +27,12 @@ impl RequestDeadlines {
     /// Returns `None`, and runs nothing, if its deadline has passed.
     pub(crate) async fn run<F: Future + Send>(
         &self,
-        store: &Store,
         stamp: &RequestStamp,
         mut context: RequestContext,
         calls: impl FnOnce(RequestContext) -> F + Send,
     ) -> Option<F::Output> {
         let RequestStamp { id, deadline, .. } = *stamp;
-        context.has_enforced_deadline = deadline.is_some() && are_deadlines_enforced(store);
+        context.has_enforced_deadline = deadline.is_some();
         let Some(deadline) = deadline.map(RequestDeadline::expiring_at) else {
             return Some(calls(context).await);
         };
@@ -70,10 +67,4 @@ impl Drop for DeadlineRegistration<'_> {
     fn drop(&mut self) {
         self.deadlines.0.lock().remove(&self.key);
     }
-}
-
-/// Returns whether every member that can become the leader checks the deadlines of forwarded
-/// requests.
-pub(crate) fn are_deadlines_enforced(store: &Store) -> bool {
-    store.settings().cluster_version() >= ClusterVersion::V5
 }

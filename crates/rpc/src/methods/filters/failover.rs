@@ -82,7 +82,7 @@ enum FilterPeerMessage {
     Remove(U128),
     /// Relays a client's call to the filter's owner, which returns a [`FilterCallOutcome`].
     Call(FilterCall),
-    /// Requests the events after a cursor, and the cursor after them. Releases before 0.7.0 refuse.
+    /// Requests the events after a cursor, and the cursor after them.
     Read {
         criteria: Option<Arc<LogFilter>>,
         cursor: FilterCursor,

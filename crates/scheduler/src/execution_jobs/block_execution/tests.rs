@@ -49,7 +49,7 @@ pub(super) fn work(term: u64, height: u64, count: u64) -> BlockToExecute {
 
 /// Returns the id of a tracker's job with this number, for a block of [`work`].
 const fn job_id(number: u64) -> ExecutionJobId {
-    ExecutionJobId(number | ExecutionJobId::CURRENT_OUTCOMES_BIT)
+    ExecutionJobId(number)
 }
 
 /// Returns the transactions of `work` as a consensus client's payload.

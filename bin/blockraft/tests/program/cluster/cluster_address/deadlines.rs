@@ -6,7 +6,7 @@ use super::{
 };
 use crate::cluster::{
     harness::{Devnet, eventually, http_client_with_timeout, send_signal, signed_transfer},
-    upgrade::{OLDEST_SUPPORTED_RELEASE, release_binary},
+    upgrade::previous_release,
 };
 use alloy_primitives::Address;
 use blockraft_primitives::limits::RPC_FORWARDER_DEADLINE_MS;
@@ -96,10 +96,7 @@ async fn deadline_is_extended_while_the_cluster_address_waits_for_the_response()
     let net = Devnet::start(dir.path(), &["--block-time", "0"]);
     let follower = net.nodes.iter().find(|node| node.id != net.leader).unwrap();
     let url = start_forwarder(&[&follower.url]).await;
-    eventually("the cluster enforces deadlines", OPERATION_TIMEOUT, async || {
-        (clock_report(&follower.url).await["are_deadlines_enforced"] == true).then_some(())
-    })
-    .await;
+    wait_until_ready(&url).await;
     // The first payment waits for a block for longer than one deadline, and stays in the pool after
     // that.
     let payment = json!({ "from": ALICE, "to": ALICE });
@@ -122,8 +119,8 @@ async fn deadline_is_extended_while_the_cluster_address_waits_for_the_response()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_of_the_oldest_supported_release_work_behind_the_cluster_address() {
-    let Some(previous) = release_binary(OLDEST_SUPPORTED_RELEASE) else { return };
+async fn members_of_the_previous_release_work_behind_the_cluster_address() {
+    let Some(previous) = previous_release() else { return };
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start_program(&previous, 3, dir.path(), &["--block-time", "0"], &[]);
     let upgraded = net.leader % 3 + 1;

@@ -4,20 +4,15 @@ use super::{
     OPERATION_TIMEOUT, emit_log, expect_result, poll_logs_until, send_raw_http, start_forwarder,
     wait_until_ready,
 };
-use crate::cluster::{
-    harness::{Devnet, http_client_with_timeout},
-    upgrade::{NEWEST_UNSUPPORTED_RELEASE, release_binary},
-};
+use crate::cluster::harness::{Devnet, http_client_with_timeout};
 use serde_json::json;
 
-/// Sends a WebSocket handshake with extra header lines, which must be refused. Returns the status
+/// Sends a WebSocket handshake, which must be refused. Returns the status
 /// and the text of the response.
-async fn refused_handshake(url: &str, headers: &str) -> (u16, String) {
-    let handshake = format!(
-        "GET / HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade, close\r\nupgrade: websocket\r\n\
-         sec-websocket-version: 13\r\nsec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n{headers}\r\n"
-    );
-    let response = tokio::time::timeout(OPERATION_TIMEOUT, send_raw_http(url, &handshake)).await;
+async fn refused_handshake(url: &str) -> (u16, String) {
+    let handshake = "GET / HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade, close\r\nupgrade: websocket\r\n\
+         sec-websocket-version: 13\r\nsec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
+    let response = tokio::time::timeout(OPERATION_TIMEOUT, send_raw_http(url, handshake)).await;
     response.expect("the connection is closed").unwrap()
 }
 
@@ -34,9 +29,9 @@ async fn assert_only_http_is_served(member: &str) {
         assert_eq!(expect_result(&client, "eth_blockNumber", json!([])).await, number);
     }
 
-    let (status, response) = refused_handshake(&url, "").await;
+    let (status, response) = refused_handshake(&url).await;
     assert_eq!(status, 502, "{response}");
-    assert!(response.contains("need members of release 0.6.0 or later"), "{response}");
+    assert!(response.contains("no other forwarder in between"), "{response}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -45,18 +40,4 @@ async fn forwarder_serves_http_in_front_of_another_forwarder() {
     let net = Devnet::start(dir.path(), &["--block-time", "0"]);
     let members: Vec<_> = net.nodes.iter().map(|node| node.url.as_str()).collect();
     assert_only_http_is_served(&start_forwarder(&members).await).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn websockets_need_a_supported_release_on_both_sides() {
-    let Some(program) = release_binary(NEWEST_UNSUPPORTED_RELEASE) else { return };
-    let dir = tempfile::tempdir().unwrap();
-    let mut net = Devnet::start_program(&program, 1, dir.path(), &["--block-time", "0"], &[]);
-    let member = net.node(1).url.clone();
-    assert_only_http_is_served(&member).await;
-
-    net.node(1).restart_gracefully().await;
-    let (status, response) = refused_handshake(&member, "x-blockraft-resumable: 1\r\n").await;
-    assert_eq!(status, 400, "{response}");
-    assert!(response.contains("the forwarder runs a release before 0.6.0"), "{response}");
 }

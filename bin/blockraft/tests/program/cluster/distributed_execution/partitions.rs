@@ -9,7 +9,7 @@ use crate::cluster::{
         signed_transfer, wait_for_receipt,
     },
     serial_reexecution,
-    upgrade::{OLDEST_SUPPORTED_RELEASE, PREVIOUS_RELEASE, release_binary},
+    upgrade::previous_release,
 };
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{Address, B256, Bytes, TxKind, keccak256};
@@ -290,20 +290,11 @@ async fn adaptive_scheduling_runs_transfers_on_the_leader_and_counts_no_probes_a
     assert!(members.iter().flat_map(|m| &m.node).all(|node| node.helped.transactions == 0));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn all_members_share_execution_with_the_previous_release_mixed_in() {
-    check_work_sharing_during_upgrade(PREVIOUS_RELEASE).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn all_members_share_execution_with_the_oldest_supported_release_mixed_in() {
-    check_work_sharing_during_upgrade(OLDEST_SUPPORTED_RELEASE).await;
-}
-
 /// Lets an old and a new member lead a mixed cluster. Once all are upgraded, the payments of one
 /// sender are spread over them.
-async fn check_work_sharing_during_upgrade(commit: &str) {
-    let Some(program) = release_binary(commit) else { return };
+#[tokio::test(flavor = "multi_thread")]
+async fn all_members_share_execution_with_the_previous_release_mixed_in() {
+    let Some(program) = previous_release() else { return };
     let dir = tempfile::tempdir().unwrap();
     let variables = [("BLOCKRAFT_DISTRIBUTION", "always")];
     let mut net =

@@ -1,7 +1,7 @@
 //! Tests of the lease that a load holds on its pause of timed blocks.
 
 use super::{start_chain, *};
-use crate::cluster::{harness::send_signal, upgrade::RELEASE_WITHOUT_LEASES};
+use crate::cluster::harness::send_signal;
 use std::thread::{self, JoinHandle};
 
 /// A height that no load reaches before its test interrupts it.
@@ -151,25 +151,4 @@ fn second_load_waits_for_the_first() {
         assert_eq!(balance, "0x7", "block {height}");
     }
     wait_for_timed_block(&chain.rpc);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn pause_has_no_owner_while_a_member_runs_a_release_without_leases() {
-    let Some(release) = release_binary(RELEASE_WITHOUT_LEASES) else { return };
-    let dir = tempfile::tempdir().unwrap();
-    let mut net = Devnet::start_program(&release, 3, dir.path(), &["-b", "0.2"], &[]);
-    let log = net.node(net.leader).datadir.join("node.log");
-    wait_until("cluster version 8", || {
-        fs::read_to_string(&log).ok()?.contains("version=V8").then_some(())
-    });
-    net.node(1).restart_gracefully().await;
-    let upgraded = RpcClient::new(&net.node(1).url);
-    let load = begin_load(&net.node(1).url, 10_000);
-    assert_eq!(mining_pause(&upgraded).unwrap()["node"], Value::Null);
-    assert_eq!(load.join().unwrap(), Ok(json!(true)));
-
-    wait_for_timed_block(&upgraded);
-    let earlier = RpcClient::new(&net.node(2).url);
-    wait_until("the loaded blocks", || (head(&earlier) > 10_000).then_some(()));
-    assert_eq!(earlier.call("eth_getBalance", json!([PAYEE, "latest"])), "0x7");
 }

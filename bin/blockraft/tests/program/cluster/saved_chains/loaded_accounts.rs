@@ -1,7 +1,7 @@
 //! Tests of where loaded accounts are, and of what they cost.
 
 use super::{start_chain, *};
-use crate::{cluster::upgrade::OLDEST_SUPPORTED_RELEASE, test_node::TestNode};
+use crate::test_node::TestNode;
 use alloy_primitives::keccak256;
 use blockraft_primitives::limits::ACCOUNT_EDIT_ENTRY_TARGET_BYTES;
 use blockraft_test_support::{WAIT_TIMEOUT, eventually};
@@ -203,34 +203,4 @@ fn interval_mining_pauses_during_a_load_without_blocks() {
         }
         wait_until("an empty block", || (head() > loaded_at).then_some(()));
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn accounts_are_edits_while_a_member_runs_release_0_6_0() {
-    let Some(release) = release_binary(OLDEST_SUPPORTED_RELEASE) else { return };
-    let dir = tempfile::tempdir().unwrap();
-    let (_, dump) = write_anvil_state(dir.path());
-    let mut net = Devnet::start_program(&release, 3, &dir.path().join("net"), &["-b", "0"], &[]);
-    net.node(1).restart_gracefully().await;
-    let upgraded = RpcClient::new(&net.node(1).url);
-    let earlier = RpcClient::new(&net.node(2).url);
-    let prove = |tag: &str| upgraded.try_call("eth_getProof", json!([PAYEE, [], tag]));
-    upgraded.call("anvil_loadState", dump);
-    earlier.call("evm_mine", json!([]));
-    assert_eq!(earlier.call("eth_getBalance", json!([PAYEE, "0x3"])), "0x3");
-    for block in ["0x1", "0x2", "0x3"] {
-        let error = prove(block).unwrap_err();
-        assert!(error.contains("not available") && error.contains("does not cover"), "{error}");
-    }
-
-    net.node(2).restart_gracefully().await;
-    net.node(3).restart_gracefully().await;
-    let mut height = 4;
-    wait_until("a load of cluster version 8", || {
-        height += 1;
-        let dump = hex::encode_prefixed(state_with_code(height, 32).to_string());
-        upgraded.try_call("anvil_loadState", json!([dump])).ok()?;
-        prove("latest").ok()
-    });
-    assert_eq!(upgraded.call("eth_getBalance", json!([PAYEE, "0x3"])), "0x3");
 }

@@ -188,18 +188,3 @@ fn predecessor_gets_no_work_until_it_responds_to_the_new_leader() {
         );
     }
 }
-
-#[test]
-fn work_units_and_probes_request_the_current_outcomes() {
-    // The empty block sends probes.
-    for work in [work(4, 9, 60), payload_work(9, 60), work(4, 9, 0)] {
-        let commands = leader(1).start_block(MonotonicMicros(0), work);
-        let requested = commands.iter().filter_map(|command| match command {
-            SendWorkUnit { unit, .. } => {
-                Some(unit.id.job.0 & ExecutionJobId::CURRENT_OUTCOMES_BIT != 0)
-            }
-            _ => None,
-        });
-        assert_eq!(requested.collect::<Vec<_>>(), [true; 2]);
-    }
-}
