@@ -381,6 +381,11 @@ impl DevelopmentChainState {
         self.edits.get(block)
     }
 
+    /// Returns whether the state at `block` is unknown, because its edits may have been evicted.
+    pub fn may_lack_edits_at_block(&self, block: u64) -> bool {
+        self.edits.may_have_evicted(block, |block| self.loaded_blocks.has_accounts_in_edits(block))
+    }
+
     /// Returns the development chain's state after a new block, or `None` if it is unchanged.
     pub fn after_block(&self) -> Option<Self> {
         let controls = self.controls.after_block();

@@ -313,8 +313,8 @@ pub const TIMESTAMP_SECONDS_MAX: u64 = 100_000_000_000;
 
 /// Maximum number of `evm_snapshot` snapshots; the oldest are evicted first. At the limit: evicts.
 pub const DEVELOPMENT_SNAPSHOT_COUNT_MAX: usize = 4_096;
-/// Maximum number of blocks whose account edits by development RPC methods are retained; the oldest
-/// blocks are then read without their edits. At the limit: evicts.
+/// Maximum number of blocks whose account edits by development RPC methods are retained; the states
+/// of older blocks are then not available. At the limit: evicts.
 pub const DEVELOPMENT_EDITED_BLOCK_COUNT_MAX: usize = 16_384;
 /// Maximum number of ranges of blocks that were loaded without their states; the two oldest are
 /// merged, and the states between them are no longer served. At the limit: evicts.

@@ -180,5 +180,7 @@ mod tests {
         let state = state.with_account_edits(3, count + 1, &diff);
         let is_kept = [1, 2, 3].map(|block| state.account_edits_at_block(block).is_some());
         assert_eq!(is_kept, [true, false, true]);
+        let is_unknown = [1, 2, 3, count + 2].map(|block| state.may_lack_edits_at_block(block));
+        assert_eq!(is_unknown, [false, true, false, false]);
     }
 }

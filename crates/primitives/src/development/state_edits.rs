@@ -162,6 +162,13 @@ impl StateEditsByBlock {
         }
     }
 
+    /// Returns whether [`Self::evict_oldest`] may have removed edits of this block.
+    pub(super) fn may_have_evicted(&self, block: u64, is_pinned: impl Fn(u64) -> bool) -> bool {
+        self.earlier_blocks.len() + 1 >= DEVELOPMENT_EDITED_BLOCK_COUNT_MAX
+            && self.get(block).is_none()
+            && self.earlier_blocks.range(..block).all(|(lower, _)| is_pinned(*lower))
+    }
+
     /// Evicts the edits of the oldest blocks beyond the limit, except those of pinned blocks.
     pub(super) fn evict_oldest(&mut self, is_pinned: impl Fn(u64) -> bool) {
         while self.earlier_blocks.len() >= DEVELOPMENT_EDITED_BLOCK_COUNT_MAX

@@ -240,6 +240,9 @@ impl RpcApi {
                 BlockId::Number(_) => RpcError::header_not_found(),
             });
         };
+        if self.store.development_state().may_lack_edits_at_block(header.number) {
+            return Err(RpcError::pruned_state(&header.state_root));
+        }
         let view = self.store.state_view(header.number).map_err(|error| match error {
             StateReadError::Pruned { .. } => RpcError::pruned_state(&header.state_root),
             error => error.into(),
