@@ -12,7 +12,7 @@ use blockraft_pipeline::{
     state_root,
 };
 use blockraft_primitives::{
-    MemberMode, limits::ENGINE_REORG_BLOCK_COUNT_MAX, node_number_from_raft_id,
+    FinalityHashes, MemberMode, limits::ENGINE_REORG_BLOCK_COUNT_MAX, node_number_from_raft_id,
 };
 use blockraft_raft::TaskSpawner;
 use blockraft_replica::{BlockProposer, LocalBlockOptions};
@@ -111,10 +111,11 @@ fn check_block_source(config: &NodeServicesConfig, store: &Store) -> Result<(), 
         return Err(NodeError::ConflictingBlockSources);
     }
 
-    // The head may be the first block, because a crash can leave all later ones in the log.
-    let has_own_head =
-        head.number > genesis.header.number && BlockProposer::is_cluster_block(&head);
-    if !has_upstream && kind.builds_all_blocks() && !has_own_head && has_logged_forkchoice(store)? {
+    if has_upstream || !kind.builds_all_blocks() || BlockProposer::from_header(&head).is_some() {
+        return Ok(());
+    }
+    // After a crash, only the log may show the client. After a restore, only the database does.
+    if store.finality() != FinalityHashes::default() || has_logged_forkchoice(store)? {
         return Err(NodeError::EngineApiOmitted);
     }
     Ok(())

@@ -119,14 +119,29 @@ async fn start_without_the_engine_api_does_not_fork_the_clients_chain() {
         EngineDrivenChain::start(Path::new(BINARY_PATH), dir.path(), GENESIS_PATH).await;
     chain.build_blocks(0, 2).await;
     let node = chain.net.node(1);
+    let rpc_addr = node.url.trim_start_matches("http://").to_owned();
+    let raft_addr = node.raft_addr.clone();
+    let assert_refused = |datadir: &Path| {
+        let mut command = blockraft_command(&["node", "--raft-addr", &raft_addr]);
+        command.args(["--rpc-addr", &rpc_addr, "--datadir"]).arg(datadir);
+        let mut refused = NodeProcess::spawn(&mut command);
+        assert!(!refused.wait_for_exit().success());
+        assert!(refused.stderr().contains("give --authrpc.port"), "{}", refused.stderr());
+    };
     kill_and_wait(node).await;
+    assert_refused(&node.datadir);
 
-    let rpc_addr = node.url.trim_start_matches("http://");
-    let mut command = blockraft_command(&["node", "--raft-addr", &node.raft_addr]);
-    command.args(["--rpc-addr", rpc_addr, "--datadir"]).arg(&node.datadir);
-    let mut refused = NodeProcess::spawn(&mut command);
-    assert!(!refused.wait_for_exit().success());
-    assert!(refused.stderr().contains("give --authrpc.port"), "{}", refused.stderr());
+    node.restart();
+    wait_until_ready(node).await;
+    let backup = dir.path().join("backup").display().to_string();
+    run_on_datadir(&node.datadir, &["snapshot", "save", &backup]).unwrap();
+    node.stop().await;
+    assert_refused(&node.datadir);
+
+    let restored = dir.path().join("restored");
+    let member = format!("1={raft_addr}/{rpc_addr}");
+    run_on_datadir(&restored, &["snapshot", "restore", &backup, "--member", &member]).unwrap();
+    assert_refused(&restored);
 
     node.restart();
     wait_until_ready(node).await;
