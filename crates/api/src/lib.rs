@@ -38,8 +38,8 @@ pub use bad_blocks::BadBlockCache;
 pub use block_replay::{BlockReplayInput, BlockReplayResult, MemberBlockReplayStats};
 pub use blockraft_namespace::{BlockraftApiClient, BlockraftApiServer};
 pub use blockraft_rpc_transport::protocol::{
-    HeadChangePosition, HeadHistoryCursor, MinPosition, PositionMiss, ProcessClockTime,
-    RemoteClockReading, VisibleLogPosition,
+    ClusterOrigin, HeadChangePosition, HeadHistoryCursor, MinPosition, PositionMiss,
+    ProcessClockTime, RemoteClockReading, VisibleLogPosition,
 };
 pub use cluster_report::{
     BlockBuildReport, BlockReport, ClusterReport, ElectionReport, MemberExecutionReport,

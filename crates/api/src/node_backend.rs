@@ -1,9 +1,9 @@
 //! The node as its RPC server sees it.
 
 use crate::{
-    BadBlockCache, ChainFollowBackend, ClusterReport, ClusterStatus, DevelopmentBackend,
-    ExecutionEvidence, HeadHistory, MinPosition, PositionMiss, RpcBackendError, TxSubmission,
-    TxTimeline, VisibleLogPosition, async_trait,
+    BadBlockCache, ChainFollowBackend, ClusterOrigin, ClusterReport, ClusterStatus,
+    DevelopmentBackend, ExecutionEvidence, HeadHistory, MinPosition, PositionMiss, RpcBackendError,
+    TxSubmission, TxTimeline, VisibleLogPosition, async_trait,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes, U256};
@@ -124,10 +124,9 @@ pub trait RpcBackend: Send + Sync {
         Vec::new()
     }
 
-    /// Returns the time, in Unix milliseconds, at which this cluster began to serve after a restore
-    /// or a recovery, and whether it replaces the old cluster.
-    fn restored_at_ms(&self) -> Option<(u64, bool)> {
-        None
+    /// Returns the facts by which a forwarder orders this cluster among those of its chain.
+    fn cluster_origin(&self) -> ClusterOrigin {
+        ClusterOrigin::default()
     }
 
     /// Returns the node number and RPC address of the members that take part in replication now.

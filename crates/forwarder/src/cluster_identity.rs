@@ -33,8 +33,8 @@ impl ClusterIdentity {
 
     /// Records the membership that an address has reported, or that it has reported none.
     ///
-    /// A restored or recovered cluster always goes before one that it has replaced, however many
-    /// old members return. Otherwise, the forwarder starts with the cluster that has the most
+    /// A restored or recovered cluster goes before an earlier one that had stopped, however many of
+    /// its members return. Otherwise, the forwarder starts with the cluster that has the most
     /// reports, and changes to one that a majority of the addresses report.
     pub(super) fn record(
         &mut self,
@@ -58,11 +58,12 @@ impl ClusterIdentity {
         let reports = || self.reports.iter().flatten();
         let support =
             |report: &MembershipReport| reports().filter(|other| other.belongs_to(report)).count();
-        let is_replaced = |report: &MembershipReport| reports().any(|other| other.replaces(report));
+        let is_replaced =
+            |report: &MembershipReport| reports().any(|other| self.replaces(other, report));
         let is_eligible = |report: &MembershipReport| match &self.membership {
             None => true,
             Some(known) if report.belongs_to(known) || known.is_restored_after(report) => false,
-            Some(known) => report.replaces(known) || 2 * support(report) > self.reports.len(),
+            Some(known) => self.replaces(report, known) || 2 * support(report) > self.reports.len(),
         };
         let candidates = reports().filter(|report| !is_replaced(report) && is_eligible(report));
         if let Some(best) = candidates.max_by_key(|report| (support(report), report.member_count()))
@@ -70,6 +71,14 @@ impl ClusterIdentity {
             self.generation += u64::from(self.membership.is_some());
             self.membership = Some(best.clone());
         }
+    }
+
+    /// Returns whether the cluster of `restored` has replaced that of `old`. It is only a copy
+    /// while a member of the old cluster has kept running since before the restore.
+    fn replaces(&self, restored: &MembershipReport, old: &MembershipReport) -> bool {
+        let mut old_members = self.reports.iter().flatten().filter(|it| it.belongs_to(old));
+        restored.is_restored_after(old)
+            && !old_members.any(|it| it.origin.age.has_run_through_restore_of(&restored.origin.age))
     }
 
     /// Returns whether a discovered process belongs to the cluster, and follows its membership if
@@ -90,9 +99,10 @@ impl ClusterIdentity {
     /// Returns whether the process at an address belongs to the cluster; `None` while that is
     /// undecided.
     pub(super) fn is_member(&self, address: usize) -> Option<bool> {
-        // A single address is always a majority.
+        // A single address is always a majority, and need not report a membership.
         if self.reports.len() == 1 {
-            return Some(true);
+            let known = self.membership.as_ref().zip(self.reports[0].as_ref());
+            return Some(known.is_none_or(|(known, report)| !known.is_restored_after(report)));
         }
         let Some(report) = &self.reports[address] else { return Some(false) };
         Some(report.belongs_to(self.membership.as_ref()?))
@@ -113,7 +123,7 @@ fn follow_membership(known: &mut MembershipReport, report: &MembershipReport, is
 mod tests {
     use super::*;
     use alloy_primitives::B256;
-    use blockraft_primitives::{generate_raft_id, node_number_from_raft_id};
+    use blockraft_primitives::{ClusterAge, generate_raft_id, node_number_from_raft_id};
     use blockraft_rpc_transport::protocol::{ClusterOrigin, membership_header};
 
     /// Returns the report of a member of a cluster whose node n has the n-th of these random
@@ -175,11 +185,9 @@ mod tests {
     /// Returns the report of a member of a cluster that was restored at this time.
     fn restored_report(at_ms: u64, random: &[u64]) -> Option<MembershipReport> {
         let mut report = report(random)?;
-        report.origin = ClusterOrigin {
-            genesis_hash: Some(B256::ZERO),
-            restored_at_ms: Some(at_ms),
-            is_replacement: true,
-        };
+        let age = ClusterAge { since_restore_ms: Some(100 - at_ms), led_for_ms: 0 };
+        report.origin =
+            ClusterOrigin { genesis_hash: Some(B256::ZERO), restored_at_ms: Some(at_ms), age };
         Some(report)
     }
 
@@ -217,19 +225,29 @@ mod tests {
     }
 
     #[test]
-    fn copy_is_neither_preferred_to_its_original_nor_left_for_it() {
-        let mut copy = restored_report(10, &[2]).unwrap();
-        copy.origin.is_replacement = false;
-        let mut identity = bootstrapped_identity();
-        identity.record(0, Some(copy.clone()), true);
-        assert_eq!(members(&identity), [false, true, true]);
+    fn cluster_that_has_run_through_a_restore_is_served_until_it_stops() {
+        let mut running = report(&[1, 1, 1]).unwrap();
+        running.origin.age.led_for_ms = 91;
+        for mut identity in [ClusterIdentity::new(3), bootstrapped_identity()] {
+            identity.record(1, Some(running.clone()), true);
+            // This member has restarted since the restore.
+            identity.record(2, report(&[1, 1, 1]), true);
+            identity.record(0, restored_report(10, &[2]), true);
+            assert_eq!(members(&identity), [false, true, true]);
 
-        let mut identity = ClusterIdentity::new(3);
-        for original in [None, report(&[1, 1, 1])] {
-            identity.record(0, Some(copy.clone()), true);
-            identity.record(1, original.clone(), true);
-            identity.record(2, original, true);
+            identity.record(1, None, false);
             assert_eq!(members(&identity), [true, false, false]);
+        }
+    }
+
+    #[test]
+    fn single_address_does_not_return_to_a_replaced_cluster() {
+        let mut identity = ClusterIdentity::new(1);
+        for (report, is_served) in
+            [(report(&[1]), true), (restored_report(10, &[2]), true), (report(&[1]), false)]
+        {
+            identity.record(0, report, true);
+            assert_eq!(identity.is_member(0), Some(is_served));
         }
     }
 

@@ -15,7 +15,6 @@ pub struct ClusterFounding {
     pub at_ms: u64,
     /// Whether the cluster has begun to serve clients.
     pub has_served: bool,
-    /// Whether the cluster replaces the old one. Otherwise it is a copy that was made while the old
-    /// one ran.
-    pub is_replacement: bool,
+    /// The time of the command, in Unix milliseconds.
+    pub restored_at_ms: u64,
 }

@@ -1,7 +1,7 @@
 //! The description that a node gives of itself to nodes that may not share its cluster.
 
 use crate::{ClusterFounding, MemberAddresses};
-use blockraft_primitives::{NodeId, node_number_from_raft_id};
+use blockraft_primitives::{ClusterAge, NodeId, node_number_from_raft_id};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +27,9 @@ pub struct NodeDiscoveryInfo {
     /// The restore or recovery that has founded the node's cluster, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub founding: Option<ClusterFounding>,
+    /// The ages of the node's cluster.
+    #[serde(default, skip_serializing_if = "ClusterAge::is_unknown")]
+    pub age: ClusterAge,
 }
 
 /// Whether a single-member cluster serves clients, and whether any has used it. The default, which
@@ -52,10 +55,10 @@ impl NodeDiscoveryInfo {
         self.members.keys().eq([&self.id])
     }
 
-    /// Returns whether this node's cluster was restored or recovered after the peer's was founded.
-    pub fn is_founded_after(&self, peer: &Self) -> bool {
+    /// Returns whether this node's cluster was restored or recovered after the peer's had stopped.
+    pub fn replaces(&self, peer: &Self) -> bool {
         let founded_at_ms = |node: &Self| node.founding.map(|founding| founding.at_ms);
-        founded_at_ms(self) > founded_at_ms(peer)
+        founded_at_ms(self) > founded_at_ms(peer) && !peer.age.has_run_through_restore_of(&self.age)
     }
 
     /// Returns whether this node has bootstrapped a single-member cluster, although the peer's

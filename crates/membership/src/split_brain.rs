@@ -83,7 +83,7 @@ fn decide_precedence(
     }
     // Another restored node that is still alone may have been restored from the same backup.
     let is_sibling = peer.is_single_member() && peer.founding.is_some();
-    if local.is_founded_after(peer) && !is_sibling {
+    if local.replaces(peer) && !is_sibling {
         return None;
     }
     if peer.members.len() > 1 {
@@ -94,15 +94,16 @@ fn decide_precedence(
         });
     }
 
-    let rank = |node: &NodeDiscoveryInfo| {
+    let rank = |node: &NodeDiscoveryInfo, other: &NodeDiscoveryInfo| {
         (
+            node.age.has_run_through_restore_of(&other.age),
             node.founding.map(|founding| founding.has_served.then_some(founding.at_ms)),
             !node.usage.is_held,
             !node.usage.is_unused,
             Reverse((node_number_from_raft_id(node.id), node.id)),
         )
     };
-    Some(if rank(local) > rank(peer) {
+    Some(if rank(local, peer) > rank(peer, local) {
         SplitBrainReaction::TakePrecedence
     } else {
         SplitBrainReaction::Yield
@@ -113,6 +114,7 @@ fn decide_precedence(
 mod tests {
     use super::*;
     use crate::{ClusterFounding, ClusterUsageByClients};
+    use blockraft_primitives::ClusterAge;
 
     fn node(id: u64, members: &[u64], is_held: bool, is_unused: bool) -> NodeDiscoveryInfo {
         let members = members.iter().map(|id| (*id, String::new())).collect();
@@ -164,8 +166,13 @@ mod tests {
     }
 
     fn restored(node: NodeDiscoveryInfo, at_ms: u64, has_served: bool) -> NodeDiscoveryInfo {
-        let founding = ClusterFounding { at_ms, has_served, is_replacement: true };
-        NodeDiscoveryInfo { founding: Some(founding), ..node }
+        let founding = ClusterFounding { at_ms, has_served, restored_at_ms: at_ms };
+        let age = ClusterAge { since_restore_ms: Some(100 - at_ms), led_for_ms: 0 };
+        NodeDiscoveryInfo { founding: Some(founding), age, ..node }
+    }
+
+    fn led_for(node: NodeDiscoveryInfo, led_for_ms: u64) -> NodeDiscoveryInfo {
+        NodeDiscoveryInfo { age: ClusterAge { led_for_ms, ..node.age }, ..node }
     }
 
     #[test]
@@ -176,7 +183,9 @@ mod tests {
         let leaderless = NodeDiscoveryInfo { leader: None, ..cluster() };
 
         for (claim, peer, before_serving, after_serving) in [
-            ("the old cluster", cluster(), None, None),
+            ("the old cluster", led_for(cluster(), 79), None, None),
+            ("a cluster that never stopped", led_for(cluster(), 81), Some(Yield), Some(Yield)),
+            ("a node that never stopped", led_for(alone(), 81), Some(Yield), Some(Yield)),
             ("the old cluster without a leader", leaderless, None, None),
             ("the old single member", alone(), None, None),
             ("the cluster of an earlier restore", restored(cluster(), 10, true), None, None),

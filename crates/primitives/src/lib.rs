@@ -16,6 +16,7 @@ mod block;
 mod block_timing;
 mod chain_rules;
 mod chain_spec;
+mod cluster_age;
 mod cluster_options;
 mod cluster_settings;
 mod cluster_version;
@@ -56,6 +57,7 @@ pub use block::{
 pub use block_timing::BlockTiming;
 pub use chain_rules::{ChainRules, TxSelectionOrder};
 pub use chain_spec::{BlobLimits, ChainSpec};
+pub use cluster_age::ClusterAge;
 pub use cluster_options::{AnvilOptions, ClusterOptions, RpcDialect};
 pub use cluster_settings::{
     BlockSourceChange, ChainKindFlags, HardforkUpgrade, LastFollowedBlock, LoggedChainKind,

@@ -179,7 +179,7 @@ fn run_restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
     let running_cluster = if cluster_name == DEFAULT_CLUSTER_NAME {
         RunningClusterPolicy::Refuse
     } else {
-        RunningClusterPolicy::Copy
+        RunningClusterPolicy::Allow
     };
     let mut progress = copy_progress_printer("restored");
     let offline::BackupRestoreReport { blocks, was_already_restored } =

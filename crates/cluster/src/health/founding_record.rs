@@ -30,13 +30,9 @@ struct FoundingMarker {
 
 impl FoundingRecord {
     /// Records that a command is making the stopped member `node_id` the founder of a cluster.
-    pub fn create(
-        datadir: &Path,
-        node_id: NodeId,
-        is_replacement: bool,
-    ) -> Result<(), StorageError> {
+    pub fn create(datadir: &Path, node_id: NodeId) -> Result<(), StorageError> {
         let at_ms = BlockTimestampClock::wall_clock_ms();
-        let founding = ClusterFounding { at_ms, has_served: false, is_replacement };
+        let founding = ClusterFounding { at_ms, has_served: false, restored_at_ms: at_ms };
         MarkerFile::ClusterFounding.write(datadir, &FoundingMarker { node_id, founding })
     }
 
@@ -60,11 +56,26 @@ impl FoundingRecord {
         }
     }
 
-    /// Takes over the founding that another member of the cluster has reported.
+    /// Takes over the founding that another member has reported, unless this one has a record.
     pub(super) async fn adopt(&self, reported: ClusterFounding) {
-        if self.get().is_none_or(|known| known.at_ms < reported.at_ms) {
+        if self.get().is_none() {
             self.store(reported).await;
         }
+    }
+
+    /// Moves a founding that a fast clock has dated into the future back to the present. The
+    /// cluster would otherwise go before a later restore.
+    pub(super) async fn correct_future_time(&self) {
+        let now_ms = BlockTimestampClock::wall_clock_ms();
+        if let Some(founding) = self.get().filter(|founding| founding.at_ms > now_ms) {
+            let restored_at_ms = founding.restored_at_ms.min(now_ms);
+            self.store(ClusterFounding { at_ms: now_ms, restored_at_ms, ..founding }).await;
+        }
+    }
+
+    /// Returns the milliseconds since the restore or the recovery.
+    pub(super) fn since_restore_ms(&self) -> Option<u64> {
+        Some(BlockTimestampClock::wall_clock_ms().saturating_sub(self.get()?.restored_at_ms))
     }
 
     async fn store(&self, founding: ClusterFounding) {

@@ -18,14 +18,14 @@ use blockraft_pipeline::{
     observe::{ActiveReadinessFaults, ReadinessFault},
     peers::{PeerClient, PeerRequestError},
 };
-use blockraft_primitives::{MemberChainKind, NodeId, node_number_from_raft_id};
+use blockraft_primitives::{ClusterAge, MemberChainKind, NodeId, node_number_from_raft_id};
 use blockraft_raft::{LeadershipTransferError, RaftStatus};
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{
     sync::watch,
-    time::{Instant, MissedTickBehavior, sleep_until, timeout},
+    time::{Instant, MissedTickBehavior, sleep, sleep_until, timeout},
 };
 
 /// Interval between rounds of health probes, in each of which all members are probed.
@@ -91,7 +91,12 @@ impl PeerMonitor {
 
     /// Polls the other members until it is dropped.
     pub async fn run(self: Arc<Self>) {
-        tokio::join!(self.poll_rounds(), self.track_leader(), self.probe_new_members());
+        tokio::join!(
+            self.poll_rounds(),
+            self.track_leader(),
+            self.probe_new_members(),
+            self.track_age()
+        );
     }
 
     /// Returns the status of following an upstream chain, if the leader has reported one.
@@ -110,6 +115,15 @@ impl PeerMonitor {
         let fit: BTreeSet<NodeId> =
             others.into_iter().filter(|id| self.lock_table().is_fit_to_lead(*id)).collect();
         self.peers.raft.transfer_leadership_preferring(None, |id| fit.contains(&id)).await
+    }
+
+    /// Returns the ages of this member's cluster.
+    pub fn cluster_age(&self) -> ClusterAge {
+        let led_for = self.lock_table().led_for(Instant::now());
+        ClusterAge {
+            since_restore_ms: self.founding.since_restore_ms(),
+            led_for_ms: led_for.as_millis() as u64,
+        }
     }
 
     /// Locks the peer table.
@@ -190,6 +204,23 @@ impl PeerMonitor {
                 None => None,
             };
             self.outvoted_by.send_replace(verdict);
+        }
+    }
+
+    /// Keeps [`Self::cluster_age`] current. A round of probes may wait for a silent member, so this
+    /// has a timer of its own.
+    async fn track_age(&self) {
+        let mut raft = self.raft.clone();
+        let has_leader = |raft: &RaftStatus| raft.leader.is_some() && !raft.is_isolated;
+        loop {
+            self.founding.correct_future_time().await;
+            let found = async { raft.wait_for(has_leader).await.is_ok() };
+            if timeout(PROBE_ROUND_INTERVAL, found).await == Ok(true) {
+                self.lock_table().record_leader(Instant::now());
+                sleep(PROBE_ROUND_INTERVAL).await;
+            } else if raft.has_changed().is_err() {
+                return;
+            }
         }
     }
 

@@ -19,6 +19,10 @@ use tokio::time::Instant;
 /// knows no members yet.
 const NON_MEMBER_ROW_TTL: Duration = Duration::from_secs(10);
 
+/// The longest time between two checks with a leader that counts as uninterrupted. It allows
+/// one check to fall into an election.
+const LEADER_GAP_MAX: Duration = Duration::from_millis(2_500);
+
 /// One row for each peer, and the state that carries over from one poll to the next.
 #[derive(Debug, Default)]
 pub(crate) struct PeerTable {
@@ -30,6 +34,9 @@ pub(crate) struct PeerTable {
     /// The last result of [`Self::compute_exclusions`]. Every incoming request is checked against
     /// it.
     pub(crate) excluded: BTreeMap<NodeId, String>,
+    /// The times of the first and the last check at which this member has had a leader,
+    /// with no longer gap between them than an election.
+    pub(crate) led_during: Option<(Instant, Instant)>,
     pub(crate) comparison: ChainDivergenceDetector,
     pub(super) sync: SyncWithLeaderTracker,
     /// The status of following an upstream chain: this member's own if it leads, or else the
@@ -69,6 +76,19 @@ impl PeerTable {
             self.clocks.remove_peer(*id);
             row.probed_at.is_some_and(|at| now - at < NON_MEMBER_ROW_TTL)
         });
+    }
+
+    /// Records that this member has a leader.
+    pub(crate) fn record_leader(&mut self, now: Instant) {
+        self.led_during = Some((now - self.led_for(now), now));
+    }
+
+    /// Returns how long this member has had a leader, apart from elections.
+    pub(crate) fn led_for(&self, now: Instant) -> Duration {
+        match self.led_during {
+            Some((first, last)) if now - last <= LEADER_GAP_MAX => now - first,
+            _ => Duration::ZERO,
+        }
     }
 
     /// Returns the cluster version that every member must support.
@@ -215,6 +235,17 @@ mod tests {
         for (leader, successor) in [(1, 2), (2, 3), (3, 1)] {
             raft.id = leader;
             assert_eq!(table.best_successor(&raft), Some(successor));
+        }
+    }
+
+    #[test]
+    fn time_with_a_leader_outlasts_an_election_but_no_outage() {
+        let start = Instant::now();
+        let mut table = PeerTable::default();
+        for (second, led_for) in [(0, 0), (1, 1), (3, 3), (6, 0), (7, 1)] {
+            let now = start + Duration::from_secs(second);
+            table.record_leader(now);
+            assert_eq!(table.led_for(now).as_secs(), led_for, "second {second}");
         }
     }
 

@@ -72,6 +72,7 @@ impl PeerAddressAnnouncer {
         // A peer would look the leader up in `members`, and dial an address from before a
         // relocation.
         let has_former_addresses = self.monitor.peers.transport.dial_policy().only.is_some();
+        let age = self.monitor.cluster_age();
         let status = self.monitor.peers.raft.status();
         let status = status.borrow();
         let members = status.members.iter().map(|m| (m.id, m.addresses.raft_addr.clone()));
@@ -87,6 +88,7 @@ impl PeerAddressAnnouncer {
             leader: status.leader.filter(|_| !status.is_isolated && !has_former_addresses),
             usage: *self.usage.lock(),
             founding: self.monitor.founding.get(),
+            age,
         }
     }
 
@@ -178,7 +180,7 @@ mod tests {
             members: [(1, "a:1".to_owned()), (2, "b:1".to_owned())].into(),
             leader: Some(1),
             usage: ClusterUsageByClients::default(),
-            founding: None,
+            ..NodeDiscoveryInfo::default()
         };
         blockraft_test_support::assert_golden_bytes(
             PeerMessageKind::Introduction,

@@ -161,7 +161,7 @@ impl MembershipReconciler {
             match decide_rejoin(&status.membership_view(), number, &found) {
                 RejoinDecision::AlreadyMember => {}
                 RejoinDecision::Refuse(mut reason) => {
-                    if found.is_founded_after(&self.announcer.local_introduction()) {
+                    if found.replaces(&self.announcer.local_introduction()) {
                         reason = format!(
                             "node {number} belongs to a cluster that was restored or recovered from \
                              this one: to keep that cluster, stop this node and the other old \

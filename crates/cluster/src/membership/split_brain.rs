@@ -4,8 +4,8 @@
 //!
 //! Such a node queries every address that it knows before it acknowledges anything, and keeps
 //! querying while it is the only member. If it finds a cluster that takes precedence, it abandons
-//! its own chain and joins, unless a client has used that chain. The cluster that a restore has
-//! replaced never takes precedence.
+//! its own chain and joins, unless a client has used that chain. A cluster that had stopped for
+//! the restore never takes precedence.
 
 use super::{discovery_handshake::PeerAddressAnnouncer, error::ChainAbandoned};
 use crate::health::{PeerMonitor, diverged_chain_removal::wait_until_chain_can_retire};

@@ -141,8 +141,7 @@ pub fn restore_from_backup(
             verify_chain_id(staged.store())?;
         }
         let applied = staged.store().applied_position();
-        let is_replacement =
-            running_cluster.check_replacement(&member, &applied_cluster_members(&applied)?)?;
+        running_cluster.check(&member, &applied_cluster_members(&applied)?)?;
         state_root::build_trie_table(staged.store())?;
         store.install_generation(staged)?;
         force_single_member_cluster(
@@ -151,7 +150,7 @@ pub fn restore_from_backup(
             store.identity().node_id,
             member.clone(),
         )?;
-        FoundingRecord::create(datadir, store.identity().node_id, is_replacement)?;
+        FoundingRecord::create(datadir, store.identity().node_id)?;
         MarkerFile::RestoredBackup.write(datadir, &RestoredChainMarker::from_store(&store)?)?;
         MarkerFile::CommandIntent
             .write(datadir, &BackupRestoreIntent::from_store(&store, member)?)?;

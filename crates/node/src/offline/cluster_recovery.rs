@@ -128,11 +128,10 @@ impl ClusterRecovery {
             let is_renamed = cluster_id != identity.cluster_id
                 || self.is_interrupted(datadir, maintenance, survivor);
             let running_cluster =
-                if is_renamed { RunningClusterPolicy::Copy } else { RunningClusterPolicy::Refuse };
-            let is_replacement =
-                running_cluster.check_replacement(&member, &survivor.cluster_members)?;
+                if is_renamed { RunningClusterPolicy::Allow } else { RunningClusterPolicy::Refuse };
+            running_cluster.check(&member, &survivor.cluster_members)?;
             let node_id = random_raft_id(node_number_from_raft_id(identity.node_id))?;
-            FoundingRecord::create(datadir, node_id, is_replacement)?;
+            FoundingRecord::create(datadir, node_id)?;
             identity = NodeIdentity { cluster_id, node_id };
         }
 

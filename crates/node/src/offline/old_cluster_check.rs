@@ -1,7 +1,7 @@
 //! Checks that the cluster which a restore or a recovery replaces has stopped.
 //!
-//! Forwarders change to the new cluster as soon as it serves. An operator who restores a backup to
-//! repair one member of a running cluster would therefore take all clients back to that backup.
+//! A cluster that keeps running is not replaced: the restored node rejoins it, and forwarders stay
+//! with it. This check tells the operator so before any change.
 
 use super::OfflineError;
 use blockraft_primitives::NodeId;
@@ -22,29 +22,27 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum RunningClusterPolicy {
     /// The command fails.
     Refuse,
-    /// The new cluster is a copy beside the old one, and replaces nothing.
-    Copy,
+    /// The new cluster has another name, and may run beside the old one.
+    Allow,
 }
 
 impl RunningClusterPolicy {
-    /// Returns whether a cluster that is founded at `founder` replaces the one with these members.
-    /// They are contacted only if the founder takes the address of one of them.
-    pub fn check_replacement(
+    /// Checks the cluster with these members, if the new one's founder takes the address of one.
+    pub(super) fn check(
         self,
         founder: &MemberAddresses,
         old_members: &BTreeMap<NodeId, MemberAddresses>,
-    ) -> Result<bool, OfflineError> {
+    ) -> Result<(), OfflineError> {
         let addresses: BTreeSet<_> = old_members.values().map(|it| it.raft_addr.clone()).collect();
-        if !addresses.contains(&founder.raft_addr) {
-            return Ok(true);
+        if self == Self::Allow || !addresses.contains(&founder.raft_addr) {
+            return Ok(());
         }
 
         let running = listening_addresses(&addresses);
-        match self {
-            _ if 2 * running.len() <= addresses.len() => Ok(true),
-            Self::Copy => Ok(false),
-            Self::Refuse => Err(OfflineError::OldClusterRuns(running)),
+        if 2 * running.len() > addresses.len() {
+            return Err(OfflineError::OldClusterRuns(running));
         }
+        Ok(())
     }
 }
 

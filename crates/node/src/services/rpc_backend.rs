@@ -5,9 +5,10 @@ use crate::{admin::cluster_report::ClusterReporter, development::DevCommandServi
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, U256};
 use blockraft_api::{
-    BadBlockCache, ChainFollowBackend, ClusterReport, DevelopmentBackend, DevelopmentError,
-    ExecutionEvidence, ExecutionWitness, ForkOpener, MinPosition, PositionMiss, ProofError,
-    RpcBackend, RpcBackendError, RpcContext, TxTimeline, VisibleLogPosition, async_trait,
+    BadBlockCache, ChainFollowBackend, ClusterOrigin, ClusterReport, DevelopmentBackend,
+    DevelopmentError, ExecutionEvidence, ExecutionWitness, ForkOpener, MinPosition, PositionMiss,
+    ProofError, RpcBackend, RpcBackendError, RpcContext, TxTimeline, VisibleLogPosition,
+    async_trait,
 };
 use blockraft_cluster::health::PeerMonitor;
 use blockraft_execution::{BlockAttributes, TxTimeoutWatchdog};
@@ -203,9 +204,13 @@ impl RpcBackend for NodeRpcBackend {
         status.members.iter().map(|it| (it.id, it.addresses.raft_addr.clone())).collect()
     }
 
-    fn restored_at_ms(&self) -> Option<(u64, bool)> {
-        let founding = self.monitor.founding.get()?;
-        founding.has_served.then_some((founding.at_ms, founding.is_replacement))
+    fn cluster_origin(&self) -> ClusterOrigin {
+        let founding = self.monitor.founding.get().filter(|founding| founding.has_served);
+        ClusterOrigin {
+            genesis_hash: Some(self.chain.store.genesis().hash()),
+            restored_at_ms: founding.map(|founding| founding.at_ms),
+            age: self.monitor.cluster_age(),
+        }
     }
 
     fn replicating_members(&self) -> Vec<(u64, String)> {

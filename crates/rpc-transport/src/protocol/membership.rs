@@ -1,7 +1,7 @@
 //! The membership by which a forwarder recognises the members of its cluster.
 
 use alloy_primitives::{B256, keccak256};
-use blockraft_primitives::NodeId;
+use blockraft_primitives::{ClusterAge, NodeId};
 use http::{HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
 
@@ -28,8 +28,8 @@ pub struct ClusterOrigin {
     /// The time at which the cluster began to serve after a restore or a recovery, in Unix
     /// milliseconds.
     pub restored_at_ms: Option<u64>,
-    /// Whether the restored cluster replaces the old one, instead of being a copy beside it.
-    pub is_replacement: bool,
+    /// The cluster's ages when the member responded.
+    pub age: ClusterAge,
 }
 
 /// A cluster member in a probed node's report.
@@ -82,11 +82,6 @@ impl MembershipReport {
     pub fn belongs_to(&self, other: &Self) -> bool {
         self.cluster_id == other.cluster_id
             && self.members.iter().any(|member| other.members.contains(member))
-    }
-
-    /// Returns whether the reporting process belongs to a cluster that has replaced `other`.
-    pub fn replaces(&self, other: &Self) -> bool {
-        self.origin.is_replacement && self.is_restored_after(other)
     }
 
     /// Returns whether the reporting process belongs to a later cluster of the chain of `other`.

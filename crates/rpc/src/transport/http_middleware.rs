@@ -14,7 +14,7 @@ use blockraft_rpc_transport::{
     connection_draining::DrainState,
     http_response::{HttpResponse, new_http_response},
     protocol::{
-        CLOCK_HEADER, ClockReport, ClusterOrigin, DEADLINE_EXTENSION_HEADER, FORWARDER_STATUS_PATH,
+        CLOCK_HEADER, ClockReport, DEADLINE_EXTENSION_HEADER, FORWARDER_STATUS_PATH,
         MEMBERSHIP_HEADER, ORIGIN_HEADER, POSITION_HEADER, PROFILE_HEADER, REQUEST_LIMIT_HEADER,
         from_json_header, membership_header, to_json_header,
     },
@@ -131,13 +131,7 @@ impl HttpAccessMiddleware {
         if !members.is_empty() {
             let cluster_id = self.api.store.identity().cluster_id;
             response.insert(MEMBERSHIP_HEADER, membership_header(cluster_id, &members));
-            let (restored_at_ms, is_replacement) = self.api.backend.restored_at_ms().unzip();
-            let origin = ClusterOrigin {
-                genesis_hash: Some(self.api.store.genesis().hash()),
-                restored_at_ms,
-                is_replacement: is_replacement.unwrap_or(false),
-            };
-            response.insert(ORIGIN_HEADER, to_json_header(&origin));
+            response.insert(ORIGIN_HEADER, to_json_header(&self.api.backend.cluster_origin()));
         }
         let clock = ClockReport { now: ProcessClockTime::now(), are_deadlines_enforced: true };
         response.insert(CLOCK_HEADER, to_json_header(&clock));

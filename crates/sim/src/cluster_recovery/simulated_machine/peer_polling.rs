@@ -280,7 +280,7 @@ impl RecoverySimulationMachine {
                 is_held: self.process.are_clients_held,
                 is_unused: self.process.activity_while_unused.is_some(),
             },
-            founding: None,
+            ..NodeDiscoveryInfo::default()
         }
     }
 

@@ -116,6 +116,28 @@ async fn member_that_joins_a_restored_cluster_learns_of_the_restore() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn node_that_is_restored_while_its_cluster_runs_rejoins_it() {
+    let (dir, mut net) = start_devnet_led_by_first().await;
+    let backup = dir.path().join("backup");
+    save_backup(net.node(1), &backup);
+    let (hash, _) = send_first_transfer(&mut net, 1, 1).await;
+    let (_forwarder, client) = start_forwarder(&net);
+    wait_for_receipt(&client, hash).await;
+
+    // With this spelling of the address, the command does not look for the old cluster.
+    let node = net.node(3);
+    kill_and_wait(node).await;
+    node.raft_addr = node.raft_addr.replace("127.0.0.1", "localhost");
+    restore_from_backup(node, &backup);
+    node.restart();
+    let has_rejoined = async || {
+        assert!(has_receipt(&client, hash).await);
+        has_receipt(&node.client(), hash).await.then_some(())
+    };
+    eventually("it rejoins", POLL_TIMEOUT, has_rejoined).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn member_of_a_running_cluster_is_restored_or_recovered_only_as_a_named_copy() {
     let (dir, mut net) = start_devnet_led_by_first().await;
     let backup = dir.path().join("backup");
