@@ -24,7 +24,7 @@
 //! from the log, so it waits until it has applied that parent, executes the transactions, and
 //! returns what each has read and written.
 //!
-//! **Why a wrong outcome cannot enter a block.** The leader takes a result only from the assignee
+//! **Why a stale outcome cannot enter a block.** The leader takes a result only from the assignee
 //! of a work unit of this term and this parent, so the outcome ran on the right state. It then
 //! checks in block order that no earlier transaction has changed what the outcome read, and
 //! executes the transaction again otherwise. Members may crash or lag, but are trusted to execute
