@@ -83,7 +83,6 @@ pub(crate) async fn start_rpc_servers(
 
 /// Returns the flags that decide which requests this member serves, and how.
 fn compared_flags(config: &NodeConfig) -> ComparedFlags {
-    let unordered = |list: &[String]| format!("{:?}", BTreeSet::from_iter(list));
     let rpc = &config.rpc;
     let submission = config.block_production.submission_rules;
     ComparedFlags {
@@ -99,6 +98,11 @@ fn compared_flags(config: &NodeConfig) -> ComparedFlags {
             ("--rpc.trace-timeout", format!("{:?}", rpc.trace_timeout)),
         ],
     }
+}
+
+/// Formats a list for a comparison. An empty item stands for an empty list, and is dropped.
+fn unordered(list: &[String]) -> String {
+    format!("{:?}", BTreeSet::from_iter(list.iter().filter(|item| !item.is_empty())))
 }
 
 /// Returns the maximum number of client connections. Clients get half of the files that this
@@ -119,5 +123,17 @@ fn start_engine_task(api: &EngineApiConfig, services: &NodeServices) -> EngineAp
         clock: Arc::new(unix_now_seconds),
         call_sender: services.start_engine_api_task(),
         git_commit: api.git_commit.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn compared_list_has_no_order_and_no_empty_items() {
+        assert_eq!(unordered(&[]), "{}");
+        assert_eq!(unordered(&[String::new()]), "{}");
+        assert_eq!(unordered(&["b", "", "a"].map(str::to_owned)), r#"{"a", "b"}"#);
     }
 }
