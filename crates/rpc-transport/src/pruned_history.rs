@@ -23,6 +23,7 @@ use jsonrpsee::{
 };
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Value, value::RawValue};
+use std::collections::BTreeSet;
 
 /// The code of an error about a pruned block or access list.
 pub const PRUNED_HISTORY_CODE: i32 = 4444;
@@ -114,7 +115,6 @@ impl ServedCalls {
     ) -> Option<Self> {
         let parsed = parse_request(request);
         let is_batch = matches!(parsed, ParsedRequest::Batch(_));
-        let last_write = parsed.entries().iter().rposition(|entry| may_write(entry, classify));
         let calls: Vec<_> = split(request, is_batch)?
             .into_iter()
             .zip(parsed.entries())
@@ -135,6 +135,17 @@ impl ServedCalls {
         if gaps.iter().all(|gap| *gap == HistoryGap::NONE) {
             return None;
         }
+
+        // A call of a method that the member lacks has changed nothing.
+        let mut unserved = BTreeSet::new();
+        for ((index, (_, entry)), response) in calls.iter().zip(&responses) {
+            if may_write(entry, classify) && is_method_not_found(response) {
+                unserved.insert(*index);
+            }
+        }
+        let last_write = (0..parsed.entries().len()).rfind(|index| {
+            may_write(&parsed.entries()[*index], classify) && !unserved.contains(index)
+        });
 
         let mut served = Vec::with_capacity(calls.len());
         for (((index, (request, entry)), response), gap) in
@@ -383,6 +394,10 @@ fn may_write(entry: &JsonRpcRequestEntry<'_>, classify: MethodClassifier) -> boo
     })
 }
 
+fn is_method_not_found(response: &str) -> bool {
+    CallError::of(response).is_some_and(|error| error.code == METHOD_NOT_FOUND_CODE)
+}
+
 fn is_unavailable(response: &str) -> bool {
     CallError::of(response).is_some_and(|error| error.code == UNAVAILABLE_CODE)
 }
@@ -584,6 +599,23 @@ mod tests {
             calls.record_confirmation(json!([current]).to_string().as_bytes());
             let response: Value = serde_json::from_str(&calls.into_response()).unwrap();
             assert_eq!(response, json!([expected, empty]), "{read}: {first}, {current:?}");
+        }
+    }
+
+    #[test]
+    fn call_of_a_method_that_the_member_lacks_is_no_write() {
+        let logs = call("eth_getLogs", json!([{ "fromBlock": "0x0", "toBlock": "latest" }]));
+        let pruned = error(4444, "pruned history unavailable");
+        let missing = error(METHOD_NOT_FOUND_CODE, "the method does not exist");
+        let done = json!({ "result": null });
+        for (method, response, is_repeated) in
+            [("unknown", &missing, true), ("write", &missing, true), ("unknown", &done, false)]
+        {
+            let request = json!([logs, call(method, json!([]))]);
+            let mut calls = served(&request, &json!([pruned, response])).unwrap();
+            calls.fail_unconfirmable_reads(MORE_BLOCKS);
+            let expected = is_repeated.then(|| json!([logs]).to_string());
+            assert_eq!(calls.request_for(MORE_BLOCKS), expected, "{method}: {response}");
         }
     }
 
