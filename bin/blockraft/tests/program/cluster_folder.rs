@@ -278,6 +278,46 @@ fn edited_settings_are_kept_and_stop_only_a_command_that_changes_them() {
 }
 
 #[test]
+fn edited_balancer_that_still_lists_a_removed_machine_stops_the_command() {
+    let place = Workplace::with_cluster();
+    place.succeed("cluster add --dir prod --balancer lb=192.0.2.9");
+    let stale = place.read("prod/lb/haproxy.cfg") + "# mine\n";
+    let remove = "cluster remove --dir prod node3";
+    place.succeed(remove);
+
+    fs::write(place.path("prod/lb/haproxy.cfg"), stale).unwrap();
+    place.refuse(remove, "edited:      server node3 192.0.2.3:8544");
+    fs::remove_file(place.path("prod/lb/haproxy.cfg")).unwrap();
+    place.succeed(remove);
+}
+
+#[test]
+fn cluster_name_of_a_restore_outlasts_the_replacement_of_the_other_machines() {
+    let place = Workplace::with_cluster();
+    place.succeed("cluster add --dir prod --balancer lb=192.0.2.9");
+    place.append("prod/node1/node.toml", "cluster-name = \"second\"\n");
+    let edited = place.read("prod/node1/node.toml");
+
+    for change in ["remove node2", "remove node3", "add node2=192.0.2.2", "add node3=192.0.2.3"] {
+        place.succeed(&format!("cluster {change} --dir prod"));
+        assert_eq!(place.read("prod/node1/node.toml"), edited, "{change}");
+    }
+}
+
+#[test]
+fn genesis_with_parlia_needs_ignored_keys() {
+    let place = Workplace::new();
+    let mut genesis: serde_json::Value = serde_json::from_str(&place.read("genesis.json")).unwrap();
+    genesis["config"]["parlia"] = serde_json::json!({ "period": 3, "epoch": 200 });
+    fs::write(place.path("genesis.json"), genesis.to_string()).unwrap();
+    place.refuse(&init_line(""), r#"exists already, add "ignoredKeys": ["parlia"]"#);
+
+    genesis["config"]["blockraft"]["ignoredKeys"] = serde_json::json!(["parlia"]);
+    fs::write(place.path("genesis.json"), genesis.to_string()).unwrap();
+    place.succeed(&init_line(""));
+}
+
+#[test]
 fn certificates_are_usable_or_the_command_fails() {
     let place = Workplace::new();
     let complete = "cluster cert --dir keys --node-id 1,2 --missing";

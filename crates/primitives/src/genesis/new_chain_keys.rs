@@ -126,6 +126,9 @@ impl ClusterGenesis {
         for key in self.nested_keys() {
             effects.push((key.path(), self.nested_key_effect(&key)));
         }
+        if self.genesis.config.parlia.is_some() {
+            effects.push(("parlia".to_owned(), KeyEffect::Disobeyed(UNSUPPORTED_RULES)));
+        }
         if !self.keeps_block_times_at_qbft_start() {
             let key = "qbft.blockperiodseconds".to_owned();
             effects.push((key, KeyEffect::Disobeyed(OTHER_BLOCK_TIME)));

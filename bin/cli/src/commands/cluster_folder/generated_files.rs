@@ -1,7 +1,10 @@
 //! Updates generated files, and never replaces one that the operator has edited. An edit is
 //! recognised by the recorded hash of the content that was generated last.
 
-use super::genesis_file::{GenesisFile, hash_stream};
+use super::{
+    genesis_file::{GenesisFile, hash_stream},
+    machine_files::HAPROXY_FILE,
+};
 use crate::system::terminal_output::{self, escape_for_terminal};
 use alloy_primitives::{B256, keccak256};
 use anyhow::{Context, ensure};
@@ -85,8 +88,9 @@ impl GeneratedFileRecords {
         Ok(Self { folder: folder.to_owned(), hashes })
     }
 
-    /// Fails if a file has been edited, and must change now. `earlier_settings` are the settings as
-    /// generated before this command, so that a new release's wording alone stops no command.
+    /// Fails if a file has been edited, and must change now or has outdated servers.
+    /// `earlier_settings` are the settings as generated before this command, so that a new
+    /// release's wording alone stops no command.
     pub(super) fn check(
         &self,
         files: &[GeneratedFile<'_>],
@@ -100,8 +104,9 @@ impl GeneratedFileRecords {
                 self.hashes.get(&file.path).and_then(|hashes| hashes.last()).copied()
             };
 
-            let must_change = earlier_hash != Some(file.content.hash());
             let path = self.folder.join(&file.path);
+            let must_change =
+                earlier_hash != Some(file.content.hash()) || has_other_servers(file, &path)?;
             ensure!(
                 !(must_change && matches!(self.state_of(file)?, FileState::Edited)),
                 "{} has been edited, and must change now: move it away, repeat this command, and \
@@ -174,6 +179,29 @@ impl GeneratedFileRecords {
             _ => FileState::Replaceable,
         })
     }
+}
+
+/// Returns whether the file at `path` configures HAProxy with other servers than the generated one.
+fn has_other_servers(file: &GeneratedFile<'_>, path: &Path) -> anyhow::Result<bool> {
+    let GeneratedContent::Text(generated) = &file.content else { return Ok(false) };
+    if !path.ends_with(HAPROXY_FILE) {
+        return Ok(false);
+    }
+
+    let Some(found) = if_exists(path, fs::read(path))? else { return Ok(false) };
+    Ok(server_addresses(&decode_text(&found).unwrap_or_default()) != server_addresses(generated))
+}
+
+/// Returns the addresses in the `server` lines of a configuration of HAProxy.
+fn server_addresses(config: &str) -> BTreeSet<&str> {
+    let mut addresses = BTreeSet::new();
+    for line in config.lines() {
+        let mut words = line.split_whitespace();
+        if words.next() == Some("server") {
+            addresses.extend(words.nth(1));
+        }
+    }
+    addresses
 }
 
 fn hash_if_exists(path: &Path) -> anyhow::Result<Option<B256>> {

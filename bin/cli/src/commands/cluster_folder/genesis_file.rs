@@ -52,7 +52,18 @@ impl GenesisFile {
             parsed
         };
 
-        init::check_new_chain(&parsed)?;
+        init::check_genesis_json_keys(&parsed)?;
+        // The advice for other commands does not apply: a folder has no way to join a chain as is.
+        if let Err(refusal) = parsed.check_new_chain() {
+            let findings: Vec<_> = refusal.0.iter().map(ToString::to_string).collect();
+            let keys: Vec<_> = refusal.0.iter().map(|finding| &finding.key).collect();
+            anyhow::bail!(
+                "the cluster would not obey its genesis:\n  {}\nCorrect the file. To accept the \
+                 difference, or to run a chain that exists already, add \"ignoredKeys\": {keys:?} \
+                 to `config.blockraft`",
+                findings.join("\n  ")
+            );
+        }
         Self::from_file(path, file)
     }
 

@@ -25,6 +25,7 @@ use toml::Value;
 /// The list of all machines, in the order in which they are installed.
 pub(super) const HOSTS_FILE: &str = "hosts";
 pub(super) const PROMETHEUS_FILE: &str = "prometheus.yml";
+pub(super) const HAPROXY_FILE: &str = "haproxy.cfg";
 /// The file that exists on a machine once its folder has been installed.
 pub(crate) const INSTALLED_MACHINE_FILE: &str = "/etc/blockraft/machine.env";
 
@@ -99,7 +100,7 @@ pub(super) fn render_settings(
         files.insert(format!("{host}/forward.env"), forwarder_config(inventory));
     }
     for balancer in &inventory.balancers {
-        files.insert(format!("{}/haproxy.cfg", balancer.host), haproxy_config(inventory));
+        files.insert(format!("{}/{HAPROXY_FILE}", balancer.host), haproxy_config(inventory));
     }
     Ok(files)
 }
