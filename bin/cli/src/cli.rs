@@ -26,7 +26,7 @@ mod resources;
 mod shared_node_args;
 pub(crate) mod transactions;
 
-pub(crate) use anvil::{AnvilArgs, TransactionOrder};
+pub(crate) use anvil::{AnvilArgs, HardforkArg, TransactionOrder};
 pub(crate) use chain_take_over::ChainTakeOverArgs;
 pub(crate) use cluster_admin_args::{
     CertificateAuthorityArgs, ClusterCommand, ClusterRecoveryArgs, ClusterStatusArgs,

@@ -72,6 +72,12 @@ pub trait ForkOpener: fmt::Debug + Send + Sync {
         current_base: Option<ForkBackend>,
     ) -> Result<(String, Option<ForkBackend>), RpcBackendError>;
 
+    /// Returns whether the genesis with this hash came from a saved state, and differs from the one
+    /// that the flags describe. A reset must then replace the chain.
+    fn is_saved_genesis(&self, _hash: B256) -> bool {
+        false
+    }
+
     /// Returns a client of the upstream at a URL that a request names.
     fn upstream_client(&self, url: &str) -> Result<Arc<UpstreamClient>, RpcBackendError>;
 }

@@ -40,13 +40,13 @@ struct ForkingOptions {
 }
 
 /// Resets the chain with `command`, or replaces the chain if `options` name a different fork
-/// origin.
+/// origin, or if the chain has a saved genesis instead of that of the flags.
 pub(crate) async fn reset_chain(
     api: Arc<RpcApi>,
     options: Value,
     command: Command,
 ) -> RpcResult<()> {
-    let target = parse_fork_target(&options)?;
+    let mut target = parse_fork_target(&options)?;
     let base = api.fork_backend();
     let is_persistent = base.as_ref().is_some_and(ForkBackend::is_persistent);
     let keeps_origin = match (&target, &base) {
@@ -67,7 +67,15 @@ pub(crate) async fn reset_chain(
         _ => false,
     };
     if keeps_origin {
-        return execute_dev_command(&api, command).await.map(drop);
+        execute_dev_command(&api, command).await?;
+        let opener = api.development_backend()?.fork_opener();
+        if !opener.is_some_and(|opener| opener.is_saved_genesis(api.store.genesis().hash())) {
+            return Ok(());
+        }
+
+        // The new chain begins with the controls that this reset has kept.
+        execute_dev_command(&api, Command::MarkStart).await?;
+        target = target.filter(|_| base.is_some());
     }
     let (genesis, base) = fork_opener(&api)?
         .open(target, base)

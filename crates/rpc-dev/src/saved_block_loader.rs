@@ -70,6 +70,8 @@ pub(super) struct SavedBlockLoader {
     lease: Option<LoadId>,
     /// The number of the next block to append.
     next: u64,
+    /// Whether too many blocks are missing to reach the saved height, so that none is appended.
+    keeps_height: bool,
     /// The blocks that lacked their states in the saved chain. `None` if the file gives no state of
     /// the remaining blocks but the last.
     saved_ranges: Option<LoadedBlockRanges>,
@@ -102,6 +104,7 @@ impl SavedBlockLoader {
             origin,
             lease,
             next: 0,
+            keeps_height: false,
             saved_ranges: None,
             progress,
             dropped_history: None,
@@ -123,7 +126,7 @@ impl SavedBlockLoader {
         }
 
         let added_block = self.write_remaining_accounts().await?;
-        if first <= height {
+        if first <= height && !self.keeps_height {
             self.extend_range_to_accounts(first, added_block.unwrap_or(height)).await?;
         }
         Ok(StateLoadReport { dropped_history: self.dropped_history, state: self.state })
@@ -168,28 +171,30 @@ impl SavedBlockLoader {
         Ok(self)
     }
 
-    /// Refuses a state that lacks a block with receipts, or more blocks than can be mined.
-    fn check_missing_blocks(&self, height: u64) -> RpcResult<()> {
+    /// Drops the history of a state that lacks more blocks than can be mined. Refuses any other
+    /// state that lacks a block with receipts.
+    fn check_missing_blocks(&mut self, height: u64) -> RpcResult<()> {
         if height < self.next {
             return Ok(());
         }
         let index = &self.state.index;
+        let saved_count = index.block_ranges.range(self.next..=height).count() as u64;
+        let missing_count = height - self.next + 1 - saved_count;
+        if missing_count > DEVELOPMENT_MINED_BLOCK_COUNT_MAX {
+            self.keeps_height = true;
+            self.warn_of_dropped_history(&format!(
+                "{missing_count} blocks up to {height} are missing, and at most \
+                 {DEVELOPMENT_MINED_BLOCK_COUNT_MAX} can be mined"
+            ));
+            return Ok(());
+        }
+
         let outcomes = index.outcome_ranges.range((self.next, 0)..=(height, usize::MAX));
         for (&(number, _), _) in outcomes {
             if !index.block_ranges.contains_key(&number) {
                 let reason = format!("block {number} is missing, although it has receipts");
                 return Err(unloadable_history_error(&reason));
             }
-        }
-
-        let saved_count = index.block_ranges.range(self.next..=height).count() as u64;
-        let missing_count = height - self.next + 1 - saved_count;
-        if missing_count > DEVELOPMENT_MINED_BLOCK_COUNT_MAX {
-            return Err(unloadable_history_error(&format!(
-                "{missing_count} blocks up to {height} are missing, and at most \
-                 {DEVELOPMENT_MINED_BLOCK_COUNT_MAX} can be mined; load the state into a fork of \
-                 its chain, or with `blockraft anvil --load-state FILE`, which starts at its height"
-            )));
         }
         Ok(())
     }
@@ -256,7 +261,7 @@ impl SavedBlockLoader {
         let now = chain_time_seconds(&api)?.max(head_time);
         let mut is_clock_moved = false;
 
-        while self.next <= height {
+        while self.next <= height && !self.keeps_height {
             if !self.can_load(self.next) {
                 is_clock_moved |= self.mine_missing_blocks().await?;
                 continue;

@@ -30,7 +30,7 @@ pub(super) fn dump_state(api: &RpcApi) -> RpcResult<Bytes> {
     let compress = || -> io::Result<Vec<u8>> {
         let gzip = GzEncoder::new(Vec::new(), Compression::fast());
         let mut out = BufWriter::new(SizeLimitedGzipWriter { gzip, json_bytes: 0 });
-        write_state_json(api, None, &mut PreservedRecords::default(), &mut out)?;
+        write_state_json(api, &[], &mut PreservedRecords::default(), &mut out)?;
         out.into_inner().map_err(IntoInnerError::into_error)?.gzip.finish()
     };
     let compressed = api.store.read_with_stable_head(compress);
@@ -65,10 +65,11 @@ impl Write for SizeLimitedGzipWriter {
 }
 
 /// Writes the JSON of the chain's state. It holds all accounts in memory, but only one block at a
-/// time. A file also gets the `genesis`, so that its chain can continue under other flags.
+/// time. A file also gets the chain's genesis, which is one of `genesis_candidates`, so that its
+/// chain can continue under other flags.
 pub(super) fn write_state_json(
     api: &RpcApi,
-    genesis: Option<&ClusterGenesis>,
+    genesis_candidates: &[ClusterGenesis],
     preserved: &mut PreservedRecords,
     out: &mut dyn Write,
 ) -> io::Result<()> {
@@ -114,7 +115,8 @@ pub(super) fn write_state_json(
         write_prefixed_json(out, &mut r#","blockraft_base_values":"#, &values)?;
     }
     // A reset may have replaced the chain.
-    if let Some(genesis) = genesis.filter(|genesis| genesis.header == api.store.genesis().header) {
+    let current = api.store.genesis();
+    if let Some(genesis) = genesis_candidates.iter().rfind(|known| known.header == current.header) {
         write!(out, r#","blockraft_genesis":"#)?;
         genesis.write_json(out)?;
     }

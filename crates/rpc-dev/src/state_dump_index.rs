@@ -57,6 +57,8 @@ pub(super) struct StateDumpIndex {
     pub(super) historical_states: Option<Range<u64>>,
     /// The byte range of the genesis file of the saved chain, which only this program saves.
     genesis: Option<Range<u64>>,
+    /// Whether `blockraft anvil` has saved the state, so that its first block is the genesis.
+    is_own_chain: bool,
     /// Whether some blocks cannot be read, or their transactions and outcomes do not match.
     pub(super) has_unloadable_history: bool,
     /// The edits on top of blocks at which the saved chain had itself loaded a state.
@@ -98,6 +100,19 @@ impl IndexedStateDump {
         let mut json = Vec::new();
         copy_range(&mut *self.source, range, &mut json)?;
         ClusterGenesis::from_stored_json(&json[..]).map(Some).map_err(io::Error::other)
+    }
+
+    /// Returns whether this program has built the saved blocks on another genesis, so that they
+    /// would get other hashes on this one. Blocking.
+    pub fn has_own_blocks_on_other_genesis(&mut self, genesis: &ClusterGenesis) -> bool {
+        let Some(&first) = self.index.block_ranges.keys().next() else { return false };
+        if !self.index.is_own_chain || first == self.index.height() {
+            return false;
+        }
+
+        let Some(header) = self.read_header(first) else { return false };
+        let is_genesis = header.parent_hash.is_zero() || self.forked_block() == Some(first);
+        is_genesis && header != *genesis.header.inner()
     }
 
     /// Returns whether the state dump lists an account.

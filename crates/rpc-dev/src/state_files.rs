@@ -36,15 +36,15 @@ impl StateDumpHandle {
     }
 
     /// Writes the chain's state as JSON in anvil's format, one block at a time. Fails if blocks are
-    /// unwound meanwhile. `genesis` is the one that the node has started with, and has its
-    /// accounts. Blocking.
+    /// unwound meanwhile. The chain's genesis is saved if it is among `genesis_candidates`, which
+    /// have their accounts. Blocking.
     pub fn save(
         &self,
-        genesis: &ClusterGenesis,
+        genesis_candidates: &[ClusterGenesis],
         preserved: &mut PreservedRecords,
         out: &mut dyn Write,
     ) -> io::Result<()> {
-        state_dump::write_state_json(&self.0, Some(genesis), preserved, out)
+        state_dump::write_state_json(&self.0, genesis_candidates, preserved, out)
     }
 
     /// Copies the records that [`Self::save`] must repeat from a state that was just loaded.

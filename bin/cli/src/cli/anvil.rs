@@ -68,8 +68,9 @@ pub(crate) struct AnvilArgs {
     #[arg(long, alias = "chain", value_parser = parse_chain_id)]
     pub(crate) chain_id: Option<u64>,
     /// Hard fork whose rules the chain uses; `latest` is the newest one that is active on mainnet.
-    #[arg(long, value_parser = parse_hardfork_arg, default_value = "latest")]
-    pub(crate) hardfork: HardforkArg,
+    /// Defaults to that of the chain in `--state`, or else to `latest`.
+    #[arg(long, value_parser = parse_hardfork_arg)]
+    pub(crate) hardfork: Option<HardforkArg>,
     /// Block gas limit.
     #[arg(long, alias = "block-gas-limit")]
     pub(crate) gas_limit: Option<u64>,

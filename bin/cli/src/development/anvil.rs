@@ -39,6 +39,7 @@ use blockraft_primitives::{
 use blockraft_rpc::DevChainRpcOptions;
 use blockraft_storage::UnflushedDirectory;
 use extra_rpc_listeners::ExtraRpcListenerFuture;
+use fork_reset::AnvilForkOpener;
 use futures::{StreamExt, stream::FuturesUnordered};
 use rand_08::{SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
@@ -77,12 +78,26 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     let datadir = TemporaryDatadir::new(&std::env::temp_dir())?;
     let mut accounts =
         accounts::derive_accounts(&args.mnemonic, &args.derivation_path, args.accounts)?;
-    let saved = state.as_ref().map(AnvilStateFile::state);
     let rpc_runtime = create_runtime()?;
     let runtime = create_standalone_runtime()?;
     let fork = runtime.block_on(ForkedChain::from_flags(&args.fork, local_addr))?;
+    let saved = state.as_ref().map(AnvilStateFile::state);
     let mut genesis =
         runtime.block_on(genesis::build_anvil_genesis(&args, &accounts, saved, fork.as_ref()))?;
+
+    let mut continued = None;
+    if let Some(file) = state.as_mut().filter(|file| file.is_replaced_by(output.as_ref())) {
+        file.check_no_later_runs()?;
+        if let Some(saved) = saved_genesis::read_saved_genesis(file, &genesis)? {
+            if saved_genesis::default_to_saved_flags(&mut args, &genesis, &saved) {
+                let dump = Some(file.state());
+                let build = genesis::build_anvil_genesis(&args, &accounts, dump, fork.as_ref());
+                genesis = runtime.block_on(build)?;
+            }
+            continued = Some((saved, &*file));
+        }
+    }
+
     let (backend, prefix) = fork.map(|fork| (fork.backend, fork.partial_block)).unzip();
     let prefix = prefix
         .flatten()
@@ -90,14 +105,21 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         .map(|(prefix, backend)| prefix.execute(&genesis, backend))
         .transpose()?;
     let args = Arc::new(args);
-    let opener =
-        fork_reset::AnvilForkOpener { args: args.clone(), accounts: accounts.clone(), local_addr };
+    let derived_accounts = accounts.clone();
     accounts.extend(genesis::read_init_file_signers(&args, &accounts)?);
     GenesisBalances::default().fill_in(&genesis, &mut accounts);
-    let new_accounts = match state.as_mut().filter(|file| file.is_replaced_by(output.as_ref())) {
-        Some(file) => saved_genesis::adopt_saved_genesis(&mut genesis, file)?,
+    let flags_genesis_hash = genesis.hash();
+    let new_accounts = match continued {
+        Some((saved, file)) => saved_genesis::adopt_saved_genesis(&mut genesis, &saved, file)?,
         None => Vec::new(),
     };
+    let opener = Arc::new(AnvilForkOpener {
+        args: args.clone(),
+        accounts: derived_accounts,
+        local_addr,
+        saved_genesis_hash: Some(genesis.hash()).filter(|hash| *hash != flags_genesis_hash),
+        last_genesis: Default::default(),
+    });
     let activity_lines = if args.silent || format == OutputFormat::Json {
         None
     } else {
@@ -123,7 +145,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         activity_sender: activity_lines,
         fork_options: Default::default(),
         fork_backend: backend,
-        fork_opener: Some(Arc::new(opener)),
+        fork_opener: Some(opener.clone()),
         rpc_runtime: rpc_runtime.handle().clone(),
     };
     let result = runtime.block_on(async {
@@ -162,7 +184,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         }
         drop(note_labels);
         let result =
-            serve_until_stopped(&mut running, relays, stop, &args, &node.genesis, output).await;
+            serve_until_stopped(&mut running, relays, stop, opener, &node.genesis, output).await;
         if let Some(socket) = &args.ipc {
             // Another process may have removed it.
             let _ = fs::remove_file(socket);
@@ -277,18 +299,26 @@ async fn serve_until_stopped(
     node: &mut LaunchedNode,
     relays: Vec<ExtraRpcListenerFuture>,
     stop: impl Future<Output = std::io::Result<()>>,
-    args: &AnvilArgs,
+    opener: Arc<AnvilForkOpener>,
     genesis: &ClusterGenesis,
     output: Option<StateOutput>,
 ) -> anyhow::Result<()> {
     let mut relays: FuturesUnordered<ExtraRpcListenerFuture> = relays.into_iter().collect();
     let (stop_sender, stop_receiver) = std::sync::mpsc::channel();
     let states = node.state_dump_handle();
-    let interval = Duration::from_secs(args.state_interval);
+    let interval = Duration::from_secs(opener.args.state_interval);
     let saver = output.map(|output| {
         let genesis = genesis.clone();
+        let candidates =
+            move || [genesis.clone()].into_iter().chain(opener.last_genesis()).collect();
         tokio::task::spawn_blocking(move || {
-            state_file::save_state_periodically(&states, &genesis, output, interval, &stop_receiver)
+            state_file::save_state_periodically(
+                &states,
+                candidates,
+                output,
+                interval,
+                &stop_receiver,
+            )
         })
     });
     tokio::select! {

@@ -75,6 +75,33 @@ impl AnvilStateFile {
         self.state.read_genesis().with_context(|| format!("cannot load {}", self.path.display()))
     }
 
+    /// Fails if this program has built the saved blocks on another genesis than `genesis`.
+    pub(super) fn check_hashes_stay(&mut self, genesis: &ClusterGenesis) -> anyhow::Result<()> {
+        anyhow::ensure!(
+            !self.state.has_own_blocks_on_other_genesis(genesis),
+            "cannot continue {}, because its blocks would get other hashes: it does not have its \
+             genesis, and these flags describe another one. Start it once with the flags that it \
+             was saved with, such as --accounts and --hardfork, or {SEPARATE_FILES_ADVICE}",
+            self.path.display()
+        );
+        Ok(())
+    }
+
+    /// Fails if release 0.8.0 has saved a later run of this file's chain beside it.
+    pub(super) fn check_no_later_runs(&self) -> anyhow::Result<()> {
+        let later = self.path.with_extension("blockraft.json");
+        let [own_time, later_time] = [&self.path, &later]
+            .map(|path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok());
+        anyhow::ensure!(
+            later_time <= own_time,
+            "cannot continue {}, because {} has a later run of its chain. Give that file to \
+             --state to continue from it, or delete it",
+            self.path.display(),
+            later.display()
+        );
+        Ok(())
+    }
+
     /// Loads the state into the chain, and gives `output` the records that it must preserve. Fails
     /// if saving to `output` would erase history from this file.
     pub(super) async fn load(
@@ -169,7 +196,7 @@ fn check_writable(file: &Path) -> anyhow::Result<()> {
 /// Blocking.
 pub(super) fn save_state_periodically(
     states: &StateDumpHandle,
-    genesis: &ClusterGenesis,
+    genesis_candidates: impl Fn() -> Vec<ClusterGenesis>,
     output: StateOutput,
     interval: Duration,
     stop: &Receiver<()>,
@@ -177,7 +204,7 @@ pub(super) fn save_state_periodically(
     let StateOutput { path, mut preserved } = output;
     let mut save = || {
         let saved = output_file::write_output_file_with(&path, |out| {
-            Ok(states.save(genesis, &mut preserved, out)?)
+            Ok(states.save(&genesis_candidates(), &mut preserved, out)?)
         });
         saved.with_context(|| format!("cannot save the state to {}", path.display()))
     };

@@ -92,6 +92,7 @@ impl<'de> Visitor<'de> for StateDumpVisitor<'_> {
                 "blockraft_fork" => index.fork = fields.next_value()?,
                 "blockraft_base_values" => index.base_values = fields.next_value()?,
                 "blockraft_loaded_blocks" => {
+                    index.is_own_chain = true;
                     index.has_block_changes = true;
                     for range in fields.next_value::<Vec<SavedLoadedRange>>()? {
                         index.loaded_blocks.insert(range.blocks);

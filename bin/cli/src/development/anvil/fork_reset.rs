@@ -7,10 +7,15 @@ use crate::{
     cli::{AnvilArgs, ensure_no_url_points_to_self},
     development::fork::ForkedChain,
 };
+use alloy_primitives::B256;
 use anyhow::{Context, ensure};
 use blockraft_api::{ForkOpener, ForkTarget, RpcBackendError, async_trait};
+use blockraft_primitives::ClusterGenesis;
 use blockraft_upstream::{EndpointUrl, ForkBackend, UpstreamClient};
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 #[derive(Debug)]
 pub(super) struct AnvilForkOpener {
@@ -18,9 +23,18 @@ pub(super) struct AnvilForkOpener {
     pub(super) accounts: Vec<DevAccount>,
     /// This node's RPC address.
     pub(super) local_addr: SocketAddr,
+    /// The hash of the genesis that a state file has put in the place of that of the flags.
+    pub(super) saved_genesis_hash: Option<B256>,
+    /// The genesis that was built for the last reset, which a state file needs.
+    pub(super) last_genesis: Mutex<Option<ClusterGenesis>>,
 }
 
 impl AnvilForkOpener {
+    /// Returns the genesis that was built for the last reset, if any.
+    pub(super) fn last_genesis(&self) -> Option<ClusterGenesis> {
+        self.last_genesis.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     fn connect(&self, url: &str) -> anyhow::Result<Arc<UpstreamClient>> {
         let url: EndpointUrl = url.parse()?;
         ensure!(
@@ -58,9 +72,10 @@ impl AnvilForkOpener {
                 Some(ForkedChain::open_for_reset(&self.args.fork, upstream, block_number).await?);
         }
         let mut json = Vec::new();
-        genesis::build_anvil_genesis(&self.args, &self.accounts, None, fork.as_ref())
-            .await?
-            .write_json(&mut json)?;
+        let genesis =
+            genesis::build_anvil_genesis(&self.args, &self.accounts, None, fork.as_ref()).await?;
+        genesis.write_json(&mut json)?;
+        *self.last_genesis.lock().unwrap_or_else(PoisonError::into_inner) = Some(genesis);
         Ok((String::from_utf8(json)?, fork.map(|fork| fork.backend)))
     }
 }
@@ -73,6 +88,10 @@ impl ForkOpener for AnvilForkOpener {
         current_backend: Option<ForkBackend>,
     ) -> Result<(String, Option<ForkBackend>), RpcBackendError> {
         self.open_chain(target, current_backend).await.map_err(Into::into)
+    }
+
+    fn is_saved_genesis(&self, hash: B256) -> bool {
+        self.saved_genesis_hash == Some(hash)
     }
 
     fn upstream_client(&self, url: &str) -> Result<Arc<UpstreamClient>, RpcBackendError> {

@@ -21,7 +21,7 @@ use serde_json::value::{RawValue, to_raw_value};
 use std::{collections::BTreeMap, io, path::Path};
 
 /// anvil's default chain id, which differs from that of `dev`.
-const ANVIL_CHAIN_ID: u64 = 31337;
+pub(super) const ANVIL_CHAIN_ID: u64 = 31337;
 /// anvil's default block gas limit, which differs from that of `dev`.
 const ANVIL_GAS_LIMIT: u64 = 30_000_000;
 /// The block gas limit with `--disable-block-gas-limit`: the largest integer that is exact in
@@ -56,7 +56,12 @@ pub(super) async fn build_anvil_genesis(
         }
         None => Genesis { timestamp: blockraft_node::unix_now_seconds(), ..built_in },
     };
+    let mut funded = BTreeMap::new();
     for (address, balance) in &args.fund_accounts {
+        anyhow::ensure!(
+            funded.insert(address, balance).is_none_or(|earlier| earlier == balance),
+            "--fund-accounts gives {address} two different amounts: remove one"
+        );
         genesis.alloc.entry(*address).or_default().balance = *balance;
     }
     genesis.timestamp =
@@ -66,7 +71,8 @@ pub(super) async fn build_anvil_genesis(
         .map(IndexedStateDump::base_block)
         .filter(|base| *base > DEVELOPMENT_MINED_BLOCK_COUNT_MAX);
     genesis.number = args.number.or(saved_base).or(genesis.number);
-    if let Some(newest) = args.hardfork.0
+    let named_hardfork = args.hardfork.as_ref().and_then(|hardfork| hardfork.0);
+    if let Some(newest) = named_hardfork
         && args.init.is_none()
     {
         // Earlier releases gave Amsterdam the limits of Osaka. Their chains keep them, because the
@@ -78,7 +84,7 @@ pub(super) async fn build_anvil_genesis(
             init::add_default_blob_limits(&mut genesis.config, newest);
         }
     }
-    let newest = args.hardfork.0.or_else(|| fork.map(|fork| fork.hardfork));
+    let newest = named_hardfork.or_else(|| fork.map(|fork| fork.hardfork));
     if let Some((fork, newest)) = fork.zip(newest) {
         fork.copy_header_to_genesis(&mut genesis);
         if !(1..=UNLIMITED_BLOCK_GAS).contains(&genesis.gas_limit) {

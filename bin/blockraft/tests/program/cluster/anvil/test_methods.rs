@@ -158,7 +158,7 @@ async fn saved_chain_reloads_with_its_hashes_receipts_and_history() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn state_of_a_fork_starts_a_chain_at_its_height_or_is_refused() {
+async fn state_of_a_fork_starts_a_chain_at_its_height_or_gives_only_its_accounts() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("state.json");
     let account = json!({ "nonce": 1, "balance": "0x1", "code": STORE_AND_LOAD_CODE, "storage": { "0x1": "0x5" } });
@@ -176,9 +176,10 @@ async fn state_of_a_fork_starts_a_chain_at_its_height_or_is_refused() {
 
     let node = start_anvil(&[]);
     let dump = json!([alloy_primitives::hex::encode_prefixed(fork.to_string())]);
-    let error = node.try_request("anvil_loadState", dump).await.unwrap_err().to_string();
-    assert!(error.contains("20000000 blocks up to 20000000 are missing"), "{error}");
-    assert_eq!(node.request("eth_getCode", json!([KEYLESS_ACCOUNT, "latest"])).await, "0x");
+    node.request("anvil_loadState", dump).await;
+    assert_eq!(node.head_number_and_timestamp().await.0, 0);
+    let code = node.request("eth_getCode", json!([KEYLESS_ACCOUNT, "latest"])).await;
+    assert_eq!(code, STORE_AND_LOAD_CODE);
 }
 
 #[tokio::test(flavor = "multi_thread")]

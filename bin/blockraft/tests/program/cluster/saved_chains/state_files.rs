@@ -156,6 +156,117 @@ fn start_that_would_erase_history_from_the_file_is_refused() {
 }
 
 #[test]
+fn state_with_too_many_missing_blocks_loads_its_accounts_unless_it_is_overwritten() {
+    let dir = tempfile::tempdir().unwrap();
+    let account = json!({ "nonce": 0, "balance": "0x7", "code": "0x", "storage": {} });
+    let block = json!({ "number": 20_000_000, "timestamp": 1 });
+    let state = json!({ "block": block, "accounts": { PAYEE: account } });
+    fs::write(dir.path().join("state.json"), state.to_string()).unwrap();
+
+    let requested = start_chain(dir.path(), "anvil");
+    requested.load(&state);
+    let seeded = start_chain(dir.path(), "dev --datadir chain --load-state state.json");
+    assert!(seeded.process.stderr().contains("history was dropped"));
+    for chain in [requested, seeded] {
+        assert_eq!(balance(&chain, &json!(PAYEE)), "0x7");
+        assert_eq!(chain.head_number(), 0);
+    }
+
+    let error = run(dir.path(), "anvil --port 0 --state state.json --number 0").unwrap_err();
+    assert!(error.contains("would erase history"), "{error}");
+}
+
+#[test]
+fn reset_of_a_continued_chain_gives_what_the_flags_say() {
+    let dir = tempfile::tempdir().unwrap();
+    let line = "anvil --state state.json --mnemonic-random";
+    let chain = start_chain(dir.path(), line);
+    chain.pay();
+    chain.stop();
+
+    let chain = start_chain(dir.path(), &format!("{line} --balance 1 --base-fee 7"));
+    chain.rpc.call("evm_setAutomine", json!([false]));
+    for _ in 0..2 {
+        chain.rpc.call("anvil_reset", json!([]));
+        let signer = chain.rpc.call("eth_accounts", json!([]))[0].take();
+        assert_eq!(balance(&chain, &signer), "0xde0b6b3a7640000");
+        assert_eq!(balance(&chain, &json!(PAYEE)), "0x0");
+        assert_eq!(chain.block("latest")["baseFeePerGas"], "0x7");
+        assert_eq!(chain.rpc.call("anvil_getAutomine", json!([])), false);
+        chain.rpc.call("evm_mine", json!([]));
+    }
+    let hashes = block_hashes(&chain);
+    chain.stop();
+
+    assert_eq!(block_hashes(&start_chain(dir.path(), line)), hashes);
+}
+
+#[test]
+fn omitted_hardfork_and_chain_id_are_the_saved_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let chain = start_chain(dir.path(), "anvil --state state.json --hardfork cancun --chain-id 5");
+    chain.pay();
+    let hashes = block_hashes(&chain);
+    chain.stop();
+
+    for (flags, chain_id) in [("", "0x5"), (" --chain-id 6", "0x6"), (" --accounts 1", "0x6")] {
+        let chain = start_chain(dir.path(), &format!("anvil --state state.json{flags}"));
+        assert_eq!(block_hashes(&chain), hashes, "{flags}");
+        assert_eq!(chain.rpc.call("eth_chainId", json!([])), chain_id, "{flags}");
+        chain.stop();
+    }
+    let error = run(dir.path(), "anvil --port 0 --state state.json --hardfork latest").unwrap_err();
+    assert!(error.contains("Remove --hardfork"), "{error}");
+}
+
+#[test]
+fn own_file_without_its_genesis_continues_only_with_its_hashes() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("state.json");
+    let line = "anvil --state state.json --hardfork cancun";
+    let chain = start_chain(dir.path(), line);
+    chain.pay();
+    let hashes = block_hashes(&chain);
+    chain.stop();
+    let saved = fs::read_to_string(&file).unwrap().replace("blockraft_genesis", "unknown");
+    fs::write(&file, &saved).unwrap();
+
+    for flags in ["", " --hardfork cancun --accounts 12", " --hardfork cancun --number 5"] {
+        let refused = run(dir.path(), &format!("anvil --port 0 --state state.json{flags}"));
+        let error = refused.unwrap_err();
+        assert!(error.contains("the flags that it was saved with"), "{flags}: {error}");
+        assert!(fs::read_to_string(&file).unwrap() == saved, "{flags}");
+    }
+    assert_eq!(block_hashes(&start_chain(dir.path(), line)), hashes);
+}
+
+#[test]
+fn later_run_beside_the_file_is_not_skipped() {
+    let dir = tempfile::tempdir().unwrap();
+    for name in ["state.json", "state.blockraft.json"] {
+        fs::write(dir.path().join(name), r#"{"accounts":{}}"#).unwrap();
+    }
+    let file = fs::File::options().write(true).open(dir.path().join("state.json")).unwrap();
+    file.set_modified(std::time::UNIX_EPOCH).unwrap();
+
+    let error = run(dir.path(), "anvil --port 0 --state state.json").unwrap_err();
+    assert!(error.contains("state.blockraft.json has a later run"), "{error}");
+    start_chain(dir.path(), "anvil --state state.blockraft.json").stop();
+
+    fs::remove_file(dir.path().join("state.blockraft.json")).unwrap();
+    start_chain(dir.path(), "anvil --state state.json").stop();
+}
+
+#[test]
+fn funded_account_has_one_amount() {
+    let dir = tempfile::tempdir().unwrap();
+    let line = format!("anvil --fund-accounts {PAYEE}:1 {PAYEE}:1");
+    assert_eq!(balance(&start_chain(dir.path(), &line), &json!(PAYEE)), "0xde0b6b3a7640000");
+    let error = run(dir.path(), &format!("{line} {PAYEE}:2 --port 0")).unwrap_err();
+    assert!(error.contains("two different amounts"), "{error}");
+}
+
+#[test]
 fn failed_last_save_is_the_exit_code() {
     let dir = tempfile::tempdir().unwrap();
     fs::create_dir(dir.path().join("gone")).unwrap();
