@@ -28,7 +28,9 @@ pub(crate) fn run(args: &ClusterRecoveryArgs, format: OutputFormat) -> anyhow::R
     let requested = if *force_new_cluster {
         let renamed =
             cluster_name.as_ref().map(|name| derive_cluster_id(maintenance.genesis(), name));
-        Some(ClusterRecovery::NewCluster(renamed.unwrap_or(maintenance.identity().cluster_id)))
+        Some(ClusterRecovery::NewCluster(
+            renamed.unwrap_or_else(|| maintenance.identity().cluster_id),
+        ))
     } else {
         accept_log_loss.then_some(ClusterRecovery::AcceptLogLoss)
     };

@@ -227,7 +227,8 @@ impl LeaderFitness {
         };
         let is_stalled =
             stall.is_some() || self.monitor.faults.contains(ReadinessFault::LeaderStalled);
-        let leading = logging.or(unfit).or(is_stalled.then_some(WriteStopCause::DiskStalled));
+        let leading =
+            logging.or(unfit).or_else(|| is_stalled.then_some(WriteStopCause::DiskStalled));
 
         let head = self.monitor.chain.store.head().hash();
         let failed_after_command =

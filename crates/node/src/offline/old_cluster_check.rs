@@ -6,13 +6,12 @@
 use super::OfflineError;
 use blockraft_primitives::NodeId;
 use blockraft_raft::MemberAddresses;
+use futures::future::join_all;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{TcpStream, ToSocketAddrs},
-    sync::mpsc,
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
+use tokio::{net::TcpStream, runtime, time::timeout};
 
 /// The time within which an old member must accept a connection to count as running.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,26 +47,15 @@ impl RunningClusterPolicy {
 
 /// Returns the addresses that accept a connection in time, in order.
 fn listening_addresses(addresses: &BTreeSet<String>) -> Vec<String> {
-    let deadline = Instant::now() + CONNECT_TIMEOUT;
-    let (sender, receiver) = mpsc::sync_channel(addresses.len());
-    for address in addresses.iter().cloned() {
-        let sender = sender.clone();
-        // The thread is not joined, because the lookup of a name has no timeout.
-        thread::spawn(move || {
-            let mut resolved = address.to_socket_addrs().into_iter().flatten();
-            if resolved.any(|socket| TcpStream::connect_timeout(&socket, CONNECT_TIMEOUT).is_ok()) {
-                let _ = sender.send(address);
-            }
-        });
-    }
-    drop(sender);
+    let runtime = runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.expect("a runtime on this thread needs only a poller");
+    let attempts = addresses.iter().map(async |address| {
+        timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.ok()?.ok()?;
+        Some(address.clone())
+    });
+    let running = runtime.block_on(join_all(attempts));
 
-    let mut running = Vec::new();
-    while let Ok(address) =
-        receiver.recv_timeout(deadline.saturating_duration_since(Instant::now()))
-    {
-        running.push(address);
-    }
-    running.sort();
-    running
+    // The lookup of a name cannot be cancelled, and must not delay the command.
+    runtime.shutdown_background();
+    running.into_iter().flatten().collect()
 }

@@ -5,10 +5,10 @@ use super::{
     StateScrubReport,
     shard_rebuild::{repair_state_with, roll_forward_from_log},
 };
-use blockraft_pipeline::peers::{PeerStateSource, fetch_transfer_part};
+use blockraft_pipeline::peers::PeerStateSource;
 use blockraft_primitives::node_number_from_raft_id;
 use blockraft_raft::{PeerTransport, PeerTransportConfig, TaskSpawner, TransportSecurity};
-use blockraft_storage::state_transfer::{self, StateTransferRequest};
+use blockraft_storage::state_transfer;
 use tokio::runtime::Handle;
 
 /// A running member from which a repair fetches state or blocks.

@@ -25,7 +25,7 @@ impl RaftNode {
     pub async fn transfer_leadership_preferring(
         &self,
         to: Option<NodeId>,
-        is_fit: impl Fn(NodeId) -> bool,
+        is_fit: impl Fn(NodeId) -> bool + Send + Sync,
     ) -> Result<NodeId, LeadershipTransferError> {
         let mut status = self.status.borrow().clone();
         if !status.is_leader() {

@@ -5,7 +5,7 @@ use super::{
     wait_until_ready, websockets::WebSocketClient,
 };
 use crate::cluster::{
-    harness::{Devnet, eventually, http_client_with_timeout, send_signal, signed_transfer},
+    harness::{Devnet, http_client_with_timeout, send_signal, signed_transfer},
     upgrade::previous_release,
 };
 use alloy_primitives::Address;
