@@ -224,13 +224,15 @@ async fn check_command(
     let depends_on_writes =
         !matches!(command, MembershipCommand::List | MembershipCommand::Add { .. })
             && !is_in_effect(command, &monitor.raft.borrow());
-    let trial_index = if depends_on_writes {
-        Some(raft.append_trial_entry(TRIAL_ENTRY_WAIT_MAX).await)
-    } else {
-        None
-    };
+    let mut trial_index = None;
 
     loop {
+        // A leader refuses proposals during its election and during a transfer.
+        let is_logged = trial_index.is_some() && trial_index <= raft.last_log_index();
+        if depends_on_writes && !is_logged {
+            trial_index = Some(raft.append_trial_entry(TRIAL_ENTRY_WAIT_MAX).await);
+        }
+
         let ids = members_to_probe(command, &monitor.raft.borrow());
         let age = started_at.elapsed();
         let mut responses = probe_members(monitor, ids).await;
