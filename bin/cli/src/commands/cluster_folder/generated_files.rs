@@ -1,10 +1,7 @@
 //! Updates generated files, and never replaces one that the operator has edited. An edit is
 //! recognised by the recorded hash of the content that was generated last.
 
-use super::{
-    genesis_file::{GenesisFile, hash_stream},
-    machine_files::HAPROXY_FILE,
-};
+use super::genesis_file::{GenesisFile, hash_stream};
 use crate::system::terminal_output::{self, escape_for_terminal};
 use alloy_primitives::{B256, keccak256};
 use anyhow::{Context, ensure};
@@ -18,6 +15,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
+pub(super) const HAPROXY_FILE: &str = "haproxy.cfg";
 const RECORDS_FILE: &str = ".generated.json";
 /// The number of differing lines that are shown for each side.
 const SHOWN_LINE_COUNT_MAX: usize = 10;
