@@ -342,7 +342,8 @@ fn value_of(expression: &str, known: &BTreeMap<String, u64>) -> Option<u64> {
         level.iter().filter_map(|operator| Some((expression.rfind(operator)?, *operator))).max()
     });
     let Some((at, operator)) = root else {
-        return expression.replace('_', "").parse().ok().or_else(|| known.get(expression).copied());
+        let operand = expression.trim_end_matches(" as u64");
+        return operand.replace('_', "").parse().ok().or_else(|| known.get(operand).copied());
     };
     let left = value_of(&expression[..at], known)?;
     let right = value_of(&expression[at + operator.len()..], known)?;
@@ -363,6 +364,7 @@ fn docs_generator_evaluates_constant_expressions_with_operator_precedence() {
         ("1_000 - 10 - 2 + 1", Some(989)),
         ("FRAME_MAX / 4 * 2", Some(32)),
         ("1 << 2 + 1", Some(8)),
+        ("2 * FRAME_MAX as u64", Some(128)),
         ("UNKNOWN * 2", None),
         ("(1 + 2) * 3", None),
     ] {
