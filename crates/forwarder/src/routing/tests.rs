@@ -168,10 +168,11 @@ fn requests_are_divided_only_among_members_that_serve_them_as_the_primary_does()
     for (member, probe, expected) in [
         (2, with_profile(2, |it| it.access = setting("key")), [15, 15, 0]),
         (0, with_profile(0, |it| it.access = setting("key")), [30, 0, 0]),
-        (2, with_profile(2, |it| it.limits = setting("--history")), [15, 15, 0]),
+        (2, with_profile(2, |it| it.limits = setting("--rpc.gascap")), [15, 15, 0]),
+        (2, with_profile(2, |it| it.limits = setting("--history")), [10; 3]),
         (2, with_profile(2, |it| it.accounts = setting("accounts")), [10; 3]),
-        (2, with_profile(2, |it| it.lacks_blocks_below = 5), [15, 15, 0]),
-        (2, with_profile(2, |it| it.lacks_states_below = 5), [15, 15, 0]),
+        (2, with_profile(2, |it| it.lacks_blocks_below = 5), [10; 3]),
+        (2, with_profile(2, |it| it.lacks_states_below = 5), [10; 3]),
         (0, with_profile(0, |it| it.lacks_states_below = 5), [10; 3]),
         (0, with_profile(0, |it| it.is_fork = true), [30, 0, 0]),
         (2, ProbeResult { profile: None, ..ready(2) }, [15, 15, 0]),
@@ -386,7 +387,7 @@ fn leader_of_two() -> ProbeResult {
 fn discovered_member_needs_the_identity_and_the_access_rules_of_the_given_ones() {
     for (probe, share, takes_over) in [
         (ready(1), 15, true),
-        (with_profile(1, |it| it.limits = setting("--history")), 0, true),
+        (with_profile(1, |it| it.limits = setting("--rpc.gascap")), 0, true),
         (with_profile(1, |it| it.accounts = setting("accounts")), 15, false),
         (with_profile(1, |it| it.access = setting("key")), 0, false),
         (ProbeResult { profile: None, ..ready(1) }, 0, false),

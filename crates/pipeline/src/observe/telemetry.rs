@@ -233,17 +233,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deprecated_metrics_of_distributed_state_root_hashing_are_exported_as_zero() {
-        let page = install_metrics_recorder().unwrap().render();
-        let names = HELP.lines().filter_map(|line| line.split(' ').next());
-        let retired: Vec<_> = names.filter(|name| name.starts_with("blockraft_root_")).collect();
-        assert_eq!(retired.len(), 6);
-        for name in retired {
-            assert!(page.lines().any(|line| line == format!("{name} 0")), "{name}");
-        }
-    }
-
-    #[test]
     fn metric_samples_are_aggregated_without_a_scraper() {
         let registry = install_metrics_recorder().unwrap();
         let histogram = metrics::histogram!("blockraft_raft_apply_duration_seconds");

@@ -567,7 +567,7 @@ fn unrecognised_bytes_are_rejected_as_messages() {
     assert_eq!(request(&[2]), PeerMessageError::TooShort);
     assert_eq!(request(b"GET / HTTP/1.1"), PeerMessageError::UnsupportedVersion { got: b'G' });
     assert_eq!(request(&[2, 3]), PeerMessageError::UnexpectedKind { got: 3 });
-    assert_eq!(request(&[2, 2, 0]), PeerMessageError::TrailingBytes { count: 1 });
+    assert_eq!(request(&[2, 48, 0]), PeerMessageError::TrailingBytes { count: 1 });
     assert_eq!(
         request(&[2, 1, 0, 0]).to_string(),
         "malformed batch: malformed log entry: unexpected trailing bytes"
