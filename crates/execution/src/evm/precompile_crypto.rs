@@ -1,10 +1,16 @@
 //! The cryptography behind revm's precompiles, where it differs from revm's default.
 
+use alloy_primitives::U256;
+use ark_bn254::{Fq, Fr, G1Affine};
+use ark_ec::{AffineRepr, CurveGroup};
+use ark_ff::{BigInt, PrimeField};
 use aws_lc_rs::digest::{SHA256, digest};
-use revm::precompile::{Crypto, PrecompileHalt, install_crypto, kzg_point_evaluation::blst};
+use revm::precompile::{
+    Crypto, DefaultCrypto, PrecompileHalt, install_crypto, kzg_point_evaluation::blst,
+};
 use std::sync::Once;
 
-/// Replaces two of revm's implementations with faster ones that give the same results.
+/// Replaces some of revm's implementations with faster ones that give the same results.
 #[derive(Debug)]
 struct PrecompileCrypto;
 
@@ -13,6 +19,21 @@ impl Crypto for PrecompileCrypto {
     /// to portable code, while AWS-LC still uses vector instructions.
     fn sha256(&self, input: &[u8]) -> [u8; 32] {
         digest(&SHA256, input).as_ref().try_into().expect("a SHA-256 digest has 32 bytes")
+    }
+
+    /// Multiplies in projective form, for which arkworks halves the doublings with the curve's
+    /// endomorphism. The default handles the point at infinity, and reports an invalid point.
+    fn bn254_g1_mul(&self, point: &[u8], scalar: &[u8]) -> Result<[u8; 64], PrecompileHalt> {
+        let Some(valid_point) = decode_bn254_point(point) else {
+            return DefaultCrypto.bn254_g1_mul(point, scalar);
+        };
+        let product = valid_point.into_group() * Fr::from_be_bytes_mod_order(scalar);
+        let mut encoded = [0; 64];
+        if let Some((x, y)) = product.into_affine().xy() {
+            encoded[..32].copy_from_slice(&U256::from_limbs(x.into_bigint().0).to_be_bytes::<32>());
+            encoded[32..].copy_from_slice(&U256::from_limbs(y.into_bigint().0).to_be_bytes::<32>());
+        }
+        Ok(encoded)
     }
 
     /// Verifies a point evaluation (EIP-4844) with blst, which needs one point of the trusted
@@ -33,6 +54,15 @@ impl Crypto for PrecompileCrypto {
     }
 }
 
+/// Decodes a point of BN254's first group, unless it is invalid or the point at infinity. The curve
+/// has no other subgroup.
+fn decode_bn254_point(bytes: &[u8]) -> Option<G1Affine> {
+    let coordinate = |bytes| Fq::from_bigint(BigInt(U256::from_be_slice(bytes).into_limbs()));
+    let point =
+        G1Affine::new_unchecked(coordinate(bytes.get(..32)?)?, coordinate(bytes.get(32..64)?)?);
+    (!point.is_zero() && point.is_on_curve()).then_some(point)
+}
+
 /// Installs the crypto provider for all EVMs in the process. revm fixes the provider
 /// when the first precompile runs.
 pub(super) fn install_crypto_provider() {
@@ -45,7 +75,39 @@ pub(super) fn install_crypto_provider() {
 mod tests {
     use super::*;
     use rand::{RngExt, SeedableRng, rngs::SmallRng};
-    use revm::precompile::DefaultCrypto;
+
+    #[test]
+    fn bn254_multiplication_equals_the_default_of_revm() {
+        let seed = std::env::var("BLOCKRAFT_SEED").map_or(0, |seed| seed.parse().unwrap());
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let encode = |x: U256, y: U256| [x.to_be_bytes::<32>(), y.to_be_bytes()].concat();
+        let order = U256::from_limbs(Fr::MODULUS.0);
+        let prime = U256::from_limbs(Fq::MODULUS.0);
+        let [zero, one, two] = [0, 1, 2].map(U256::from);
+        let generator = encode(one, two);
+        let mut points = vec![
+            encode(zero, zero),
+            encode(one, one),
+            encode(prime + one, two),
+            encode(one, prime - two),
+        ];
+        for _ in 0..8 {
+            let factor: [u8; 32] = rng.random();
+            points.push(DefaultCrypto.bn254_g1_mul(&generator, &factor).unwrap().to_vec());
+        }
+
+        let mut scalars = vec![zero, one, two, order - one, order, order + one, U256::MAX];
+        scalars.extend((0..256).step_by(4).map(|shift| U256::from_limbs(rng.random()) >> shift));
+        for point in &points {
+            for scalar in scalars.iter().map(U256::to_be_bytes::<32>) {
+                assert_eq!(
+                    PrecompileCrypto.bn254_g1_mul(point, &scalar),
+                    DefaultCrypto.bn254_g1_mul(point, &scalar),
+                    "{point:?} times {scalar:?}, with BLOCKRAFT_SEED={seed}"
+                );
+            }
+        }
+    }
 
     #[test]
     fn sha256_equals_the_default_of_revm() {
