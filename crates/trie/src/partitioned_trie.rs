@@ -35,10 +35,15 @@ const PREFETCH_BATCH_KEYS: usize = 128;
 pub(crate) struct PartitionedTrie<L: TrieLeaf> {
     subtries: Vec<Subtrie<L>>,
     /// The root node of each subtrie as of the last hashing.
-    subtrie_tops: Vec<SubtrieTopNode>,
+    subtrie_tops: Box<[SubtrieTopNode]>,
     /// The root node of each row (16 subtries that share their first nibble) as of the last
     /// hashing.
-    row_tops: Vec<SubtrieTopNode>,
+    row_tops: Box<[SubtrieTopNode]>,
+    /// The reference to each of `subtrie_tops` in its row's branch, once it has been computed. A
+    /// leaf or an extension would otherwise be hashed again whenever a sibling changes.
+    subtrie_refs: Box<[Option<TrieNodeRef>; SUBTRIE_COUNT]>,
+    /// The reference to each of `row_tops` in the root's branch, once it has been computed.
+    row_refs: Box<[Option<TrieNodeRef>; SUBTRIES_PER_ROW]>,
     /// The root node of the whole trie as of the last hashing.
     root_top: SubtrieTopNode,
     /// Bit mask of the rows of 16 subtries in which a subtrie's root has changed since the row was
@@ -58,8 +63,10 @@ impl<L: TrieLeaf> PartitionedTrie<L> {
         assert_eq!(subtries.len(), SUBTRIE_COUNT, "one subtrie for each first byte");
         Self {
             subtries,
-            subtrie_tops: vec![SubtrieTopNode::Empty; SUBTRIE_COUNT],
-            row_tops: vec![SubtrieTopNode::Empty; SUBTRIES_PER_ROW],
+            subtrie_tops: vec![SubtrieTopNode::Empty; SUBTRIE_COUNT].into(),
+            row_tops: vec![SubtrieTopNode::Empty; SUBTRIES_PER_ROW].into(),
+            subtrie_refs: Box::new([None; SUBTRIE_COUNT]),
+            row_refs: Box::new([None; SUBTRIES_PER_ROW]),
             root_top: SubtrieTopNode::Empty,
             dirty_row_mask: 0,
         }
@@ -137,14 +144,14 @@ impl<L: TrieLeaf> PartitionedTrie<L> {
         self.hash_subtries(|_| true, prepare);
         for (index, row) in self.row_tops.iter_mut().enumerate() {
             if self.dirty_row_mask & (1 << index) != 0 {
-                *row = join_siblings(
-                    &self.subtrie_tops[SUBTRIES_PER_ROW * index..SUBTRIES_PER_ROW * (index + 1)],
-                    1,
-                );
+                let columns = SUBTRIES_PER_ROW * index..SUBTRIES_PER_ROW * (index + 1);
+                let refs = &mut self.subtrie_refs[columns.clone()];
+                *row = join_siblings_with_refs(&self.subtrie_tops[columns], refs, 1);
+                self.row_refs[index] = None;
             }
         }
         if std::mem::take(&mut self.dirty_row_mask) != 0 {
-            self.root_top = join_siblings(&self.row_tops, 0);
+            self.root_top = join_siblings_with_refs(&self.row_tops, &mut *self.row_refs, 0);
         }
         self.root_top.root_hash()
     }
@@ -163,6 +170,7 @@ impl<L: TrieLeaf> PartitionedTrie<L> {
         {
             if subtrie.is_dirty() && wanted(index as u8) {
                 self.dirty_row_mask |= 1 << (index / SUBTRIES_PER_ROW);
+                self.subtrie_refs[index] = None;
                 dirty_count += subtrie.dirty_estimate();
                 subtries.push(subtrie);
                 tops.push(top);
@@ -194,6 +202,7 @@ impl<L: TrieLeaf> PartitionedTrie<L> {
         let index = usize::from(prefix);
         self.subtries[index] = subtrie;
         self.subtrie_tops[index] = top;
+        self.subtrie_refs[index] = None;
         self.dirty_row_mask |= 1 << (index / SUBTRIES_PER_ROW);
     }
 
@@ -213,7 +222,8 @@ impl<L: TrieLeaf> PartitionedTrie<L> {
 
     pub(crate) fn memory_bytes(&self) -> usize {
         self.subtries.iter().map(Subtrie::memory_bytes).sum::<usize>()
-            + (SUBTRIE_COUNT + SUBTRIES_PER_ROW) * size_of::<SubtrieTopNode>()
+            + (SUBTRIE_COUNT + SUBTRIES_PER_ROW)
+                * size_of::<(SubtrieTopNode, Option<TrieNodeRef>)>()
     }
 }
 
@@ -256,6 +266,16 @@ pub(crate) fn root_from_tops(tops: &[SubtrieTopNode]) -> B256 {
 /// Joins 16 sibling nodes, one for each value of the nibble at `depth`, into their parent node. An
 /// only child takes its parent's place.
 pub(crate) fn join_siblings(tops: &[SubtrieTopNode], depth: usize) -> SubtrieTopNode {
+    join_siblings_with_refs(tops, &mut [None; SUBTRIES_PER_ROW], depth)
+}
+
+/// Like [`join_siblings`], given the known references to the siblings. It adds those that it
+/// computes.
+fn join_siblings_with_refs(
+    tops: &[SubtrieTopNode],
+    refs: &mut [Option<TrieNodeRef>],
+    depth: usize,
+) -> SubtrieTopNode {
     let mut occupied = tops.iter().filter(|top| **top != SubtrieTopNode::Empty);
     let (Some(first), second) = (occupied.next(), occupied.next()) else {
         return SubtrieTopNode::Empty;
@@ -264,14 +284,21 @@ pub(crate) fn join_siblings(tops: &[SubtrieTopNode], depth: usize) -> SubtrieTop
         return first.clone();
     }
     let mut rlp = Vec::new();
-    encode_joining_branch(tops, depth, &mut rlp);
+    encode_joining_branch(tops, refs, depth, &mut rlp);
     let key = first.key().map_or(B256::ZERO, |key| node_rlp::truncate_key(key, depth));
     SubtrieTopNode::Branch { key, depth, node: TrieNodeRef::from_rlp(&rlp) }
 }
 
-fn encode_joining_branch(tops: &[SubtrieTopNode], depth: usize, rlp: &mut Vec<u8>) {
+fn encode_joining_branch(
+    tops: &[SubtrieTopNode],
+    refs: &mut [Option<TrieNodeRef>],
+    depth: usize,
+    rlp: &mut Vec<u8>,
+) {
     let mut child = Vec::new();
-    let refs: Vec<_> = tops.iter().map(|top| top.node_ref(depth + 1, &mut child)).collect();
+    for (top, known) in tops.iter().zip(&mut *refs).filter(|(_, known)| known.is_none()) {
+        *known = top.node_ref(depth + 1, &mut child);
+    }
     node_rlp::encode_branch(|digit| refs[digit], rlp);
 }
 
@@ -291,7 +318,7 @@ fn prove_joining_branch(
         return Some(first);
     }
     let mut branch = Vec::new();
-    encode_joining_branch(tops, depth, &mut branch);
+    encode_joining_branch(tops, &mut [None; SUBTRIES_PER_ROW], depth, &mut branch);
     if depth > *start {
         let existing_key = tops[first].key()?;
         let mut extension = Vec::new();

@@ -169,7 +169,8 @@ impl HeadStateTrieHolder {
 /// returns the trie to its [`HeadStateTrieHolder`].
 pub(crate) struct ExclusiveTrieGuard<'a> {
     owner: &'a HeadStateTrie,
-    trie: StateTrie,
+    /// The trie, until the guard is dropped. An empty one to leave in its place would be costly.
+    trie: Option<StateTrie>,
     /// The state changes written to the trie since it was checked out.
     written: Option<UnappliedBlockDiff>,
     /// Whether the trie's content matches the bookkeeping of its [`HeadStateTrieHolder`]. If not,
@@ -182,7 +183,8 @@ impl ExclusiveTrieGuard<'_> {
     /// follow, or the trie is discarded.
     pub(crate) fn update(&mut self, diff: &StateDiff) -> Result<B256, ChainError> {
         self.is_consistent = false;
-        let Self { owner, trie, .. } = self;
+        let owner = self.owner;
+        let trie = self.trie();
         let mut update = || Ok(trie.try_update(diff).map(|()| trie.root())?);
         if diff.key_count() <= INLINE_HASH_KEY_COUNT_MAX {
             update()
@@ -197,16 +199,19 @@ impl ExclusiveTrieGuard<'_> {
         self.written = Some(UnappliedBlockDiff { hash, diff });
         self.is_consistent = true;
     }
+
+    const fn trie(&mut self) -> &mut StateTrie {
+        self.trie.as_mut().expect("it is taken only when the guard is dropped")
+    }
 }
 
 impl Drop for ExclusiveTrieGuard<'_> {
     fn drop(&mut self) {
         let mut cell = self.owner.slot.lock();
         cell.unapplied_changes.extend(self.written.take());
-        cell.content = if self.is_consistent {
-            HeadTrieAvailability::Available(std::mem::take(&mut self.trie))
-        } else {
-            HeadTrieAvailability::Invalidated
+        cell.content = match self.trie.take() {
+            Some(trie) if self.is_consistent => HeadTrieAvailability::Available(trie),
+            _ => HeadTrieAvailability::Invalidated,
         };
         self.owner.lease_returned.notify_all();
     }
@@ -305,9 +310,14 @@ impl HeadStateTrie {
         cell: &mut HeadStateTrieHolder,
         block: &TrieBlockUpdate<'_>,
     ) -> Result<(), ChainError> {
-        self.revert_unapplied_blocks(cell)?;
+        // A loaded block was simulated to find its root, so the trie has its changes already.
+        if cell.simulated_changes().is_some_and(|held| held.accounts == block.diff.accounts) {
+            cell.unapplied_changes.clear();
+        } else {
+            self.revert_unapplied_blocks(cell)?;
+            cell.trie()?.try_update(block.diff)?;
+        }
         let trie = cell.trie()?;
-        trie.try_update(block.diff)?;
         let number = block.header.number;
         let got = trie.root();
         let expected = block.header.state_root;
@@ -378,10 +388,14 @@ impl HeadStateTrie {
             cell.record_unapplied_block(block.header.hash(), block.diff.clone());
         }
         drop(cell);
-        let mut lease =
-            ExclusiveTrieGuard { owner: self, trie, written: None, is_consistent: false };
+        let mut lease = ExclusiveTrieGuard {
+            owner: self,
+            trie: Some(trie),
+            written: None,
+            is_consistent: false,
+        };
         for block in missing {
-            self.workers.install(|| lease.trie.try_update(&block.diff))?;
+            self.workers.install(|| lease.trie().try_update(&block.diff))?;
         }
         lease.is_consistent = true;
         Ok(lease)
