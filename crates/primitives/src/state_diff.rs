@@ -2,7 +2,7 @@
 //! idempotent.
 
 use crate::Account;
-use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
+use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256, map::B256Map};
 use alloy_rlp::{BufMut, Decodable, Encodable, Header, RlpDecodable, RlpEncodable};
 use std::collections::BTreeMap;
 
@@ -66,6 +66,13 @@ impl StateDiff {
         if later.is_empty() && later.codes.is_empty() {
             return self.clone();
         }
+        let codes: BTreeMap<_, _> =
+            self.codes_by_hash().into_iter().chain(later.codes_by_hash()).collect();
+        Self { accounts: self.accounts_followed_by(later), codes: codes.into_values().collect() }
+    }
+
+    /// Returns the accounts of [`Self::merged_with_later`].
+    pub(crate) fn accounts_followed_by(&self, later: &Self) -> Vec<AccountDiff> {
         let mut accounts = Vec::with_capacity(self.accounts.len() + later.accounts.len());
         let mut earlier_accounts = self.accounts.iter().peekable();
         for change in &later.accounts {
@@ -78,11 +85,12 @@ impl StateDiff {
             accounts.push(earlier.map_or_else(|| change.clone(), |b| b.followed_by(change)));
         }
         accounts.extend(earlier_accounts.cloned());
-        let mut codes: Vec<(B256, Bytes)> =
-            self.codes.iter().chain(&later.codes).map(|c| (keccak256(c), c.clone())).collect();
-        codes.sort_unstable_by_key(|(hash, _)| *hash);
-        codes.dedup_by_key(|(hash, _)| *hash);
-        Self { accounts, codes: codes.into_iter().map(|(_, code)| code).collect() }
+        accounts
+    }
+
+    /// Returns the diff's code by its hash.
+    pub(crate) fn codes_by_hash(&self) -> B256Map<Bytes> {
+        self.codes.iter().map(|code| (keccak256(code), code.clone())).collect()
     }
 
     /// Returns the number of accounts and slots in the diff.

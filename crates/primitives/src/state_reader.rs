@@ -1,6 +1,6 @@
 //! The state-reading interface for the crates below storage, and its in-memory implementations.
 
-use crate::{Account, AccountChange, StateDiff};
+use crate::{Account, AccountChange, AccountDiff, StateDiff};
 use alloy_primitives::{
     Address, B256, Bytes, U256, keccak256,
     map::{AddressMap, B256Map, HashMap, U256Map},
@@ -117,8 +117,22 @@ struct IndexedAccountDiff {
 impl StateDiffIndex {
     /// Builds the lookup index of a state diff.
     pub fn new(diff: &StateDiff) -> Self {
-        let accounts = diff
-            .accounts
+        Self::stacked_on(None, diff)
+    }
+
+    /// Builds the lookup index of a state diff, stacked on the index `below` of earlier diffs. The
+    /// cost depends only on the new diff.
+    pub fn stacked_on(below: Option<Arc<Self>>, diff: &StateDiff) -> Self {
+        Self::with_hashed_codes(below, &diff.accounts, diff.codes_by_hash())
+    }
+
+    /// Like [`Self::stacked_on`], for a diff whose code has been hashed.
+    pub(crate) fn with_hashed_codes(
+        below: Option<Arc<Self>>,
+        accounts: &[AccountDiff],
+        codes: B256Map<Bytes>,
+    ) -> Self {
+        let accounts = accounts
             .iter()
             .map(|a| {
                 let layer = IndexedAccountDiff {
@@ -129,14 +143,12 @@ impl StateDiffIndex {
                 (a.address, layer)
             })
             .collect();
-        let codes = diff.codes.iter().map(|code| (keccak256(code), code.clone())).collect();
-        Self { accounts, codes, below: None }
+        Self { accounts, codes, below }
     }
 
-    /// Builds the lookup index of a state diff, stacked on the index `below` of earlier diffs. The
-    /// cost depends only on the new diff.
-    pub fn stacked_on(below: Option<Arc<Self>>, diff: &StateDiff) -> Self {
-        Self { below, ..Self::new(diff) }
+    /// Returns the code of the newest diff, by its hash.
+    pub(crate) const fn newest_codes(&self) -> &B256Map<Bytes> {
+        &self.codes
     }
 
     /// Returns this state diff index and the earlier ones that it is stacked on, the newest first.

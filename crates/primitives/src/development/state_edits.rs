@@ -79,13 +79,20 @@ impl DevChainStateEdits {
     pub(super) fn stacked_on(mut below: Option<Arc<Self>>, mut diff: StateDiff) -> Self {
         let has_loaded_accounts = below.as_ref().is_some_and(|below| below.has_loaded_accounts);
         let mut merge_cost = diff_merge_cost(&diff);
+        // Each layer's index has the hashes of its code, so a merge hashes nothing again.
+        let mut codes = diff.codes_by_hash();
         while let Some(lower_layer) = below.take_if(|below| below.merge_cost <= 2 * merge_cost) {
-            diff = lower_layer.top_layer.merged_with_later(&diff);
+            codes.extend(lower_layer.diff_index.newest_codes().clone());
+            let sorted_codes: BTreeMap<_, _> = codes.iter().collect();
+            diff = StateDiff {
+                accounts: lower_layer.top_layer.accounts_followed_by(&diff),
+                codes: sorted_codes.into_values().cloned().collect(),
+            };
             merge_cost = diff_merge_cost(&diff);
             below = lower_layer.below.clone();
         }
-        let index =
-            StateDiffIndex::stacked_on(below.as_ref().map(|below| below.diff_index.clone()), &diff);
+        let index_below = below.as_ref().map(|below| below.diff_index.clone());
+        let index = StateDiffIndex::with_hashed_codes(index_below, &diff.accounts, codes);
         Self {
             diff_index: Arc::new(index),
             has_loaded_accounts,
