@@ -224,11 +224,17 @@ pub const IN_MEMORY_FILE_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
 /// Maximum number of blocks that are visible but not yet persisted. Beyond it, applying entries
 /// waits for the disk.
 pub const UNPERSISTED_BLOCK_COUNT_MAX: usize = 256;
+/// Maximum number of unpersisted blocks of a temporary chain, such as that of `blockraft anvil`. No
+/// start replays its blocks, and a revert of unpersisted ones needs no write.
+pub const TEMPORARY_UNPERSISTED_BLOCK_COUNT_MAX: usize = 4_096;
 /// Maximum number of changed accounts and slots in blocks that are visible but not yet persisted.
 pub const UNPERSISTED_STATE_KEY_COUNT_MAX: usize = 2_000_000;
 /// Maximum memory of changes that are visible but not yet persisted, in bytes. The limit is half of
 /// `--trie-memory` if that is less, but at least 128 MiB.
 pub const UNPERSISTED_BYTES_MAX: usize = 2 * 1024 * 1024 * 1024;
+/// Maximum memory of the changed rows that a large state collects before it writes them to its
+/// tables, in bytes. The limit is a tenth of `--memory` if that is less.
+pub const STATE_ROW_BUFFER_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Default number of recent blocks whose historical state can be read.
 pub const STATE_HISTORY_BLOCK_COUNT_DEFAULT: u64 = 100_000;
 /// Number of recent blocks whose block access lists are retained: 14,299 epochs (EIP-7928).
@@ -574,6 +580,8 @@ pub const RPC_FEE_CACHE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum memory of the cached mid-block states from which traces resume, in bytes. At the limit:
 /// evicts.
 pub const RPC_TRACE_STATE_CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Maximum memory of the cached calls of traced transactions, in bytes. At the limit: evicts.
+pub const RPC_CALL_TRACE_CACHE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum size of the analysed contract code that is cached between blocks, and separately between
 /// calls, in bytes. At the limit: evicts.
 pub const CODE_CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;

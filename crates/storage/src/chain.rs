@@ -15,7 +15,6 @@ pub(crate) mod block_search;
 pub(crate) mod block_search_order;
 pub(crate) mod blocks;
 pub(crate) mod body_encoding;
-mod checksum;
 mod development_record;
 mod immutable_file;
 mod index_keys;

@@ -128,6 +128,11 @@ impl DataDirLock {
         }
     }
 
+    /// Returns the locked directory.
+    pub(crate) fn datadir(&self) -> DataDir {
+        DataDir::new(self.path.parent().expect("the lock file is in the directory"))
+    }
+
     /// Returns whether the locked file is no longer the one at its path.
     pub(crate) fn is_detached(&self) -> bool {
         match fs::metadata(&self.path) {

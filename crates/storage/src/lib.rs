@@ -70,7 +70,9 @@ pub use error::StorageError;
 pub use log::RaftLog;
 pub use mdbx::prefetch::PagePrefetcher;
 pub use state::reverse_diff::HashedStateKey;
-pub use state::shard::{StaleTrieKeys, StateRecordCounts, TrieTableWrite, TrieWriteKind};
+pub use state::shard::{
+    BufferUsage, StaleTrieKeys, StateRecordCounts, TrieTableWrite, TrieWriteKind,
+};
 pub use store::compact::{CompactionReport, compact_datadir};
 pub use store::fork_base::StoredForkBaseValues;
 pub use store::generation_retirement::{

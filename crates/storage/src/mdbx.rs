@@ -1,5 +1,7 @@
 //! MDBX environments, and the encoding of their records.
 
+pub(crate) mod append;
+pub(crate) mod checksum;
 pub(crate) mod codec;
 pub(crate) mod env;
 mod meta_pages;

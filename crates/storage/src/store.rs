@@ -8,7 +8,7 @@ pub(crate) mod divergence_evidence;
 pub(crate) mod fork_base;
 pub(crate) mod generation_retirement;
 pub(crate) mod genesis;
-mod hashed_state_diffs;
+pub(crate) mod hashed_state_diffs;
 pub(crate) mod head_change_lock;
 mod head_value_cache;
 mod imported_chain_marker;
@@ -27,9 +27,9 @@ pub(crate) mod unwind;
 mod unwind_tracker;
 
 use crate::{
-    AccountWithPreimage, DataCorruptionReport, NodeIdentity, PersistBacklog, PersistReport,
-    RaftLog, SlotWithPreimage, StateMachineUpdate, StateView, StorageError, StoreOptions,
-    TransactionLocation,
+    AccountWithPreimage, BufferUsage, DataCorruptionReport, NodeIdentity, PersistBacklog,
+    PersistReport, RaftLog, SlotWithPreimage, StateMachineUpdate, StateView, StorageError,
+    StoreOptions, TransactionLocation,
     datadir::{
         DataDir, DataDirLock,
         disk_space::{DiskSpace, disk_space},
@@ -55,7 +55,7 @@ use parking_lot::RwLock;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
 };
 
 /// Creates a data directory with block 0 and its state. Does nothing if one exists with the same
@@ -207,6 +207,7 @@ impl Store {
         // Remove leftovers only after the current generation has opened successfully.
         dir.remove_leftovers(&database.generation)?;
         migrate::remove_obsolete_files(&dir)?;
+        database.update_journal_fence()?;
         if options.is_durable {
             generation_retirement::update_downgrade_fence(&dir, options)?;
         }
@@ -357,6 +358,23 @@ impl Store {
     /// Does nothing if no block is queued.
     pub fn persist_blocks(&self) -> Result<PersistReport, StorageError> {
         self.database().persist_blocks()
+    }
+
+    /// Returns the memory and the disk space of the rows that large tables of the state have
+    /// buffered. These rows are persisted, but in a journal.
+    pub fn buffer_usage(&self) -> BufferUsage {
+        self.database().buffer_usage()
+    }
+
+    /// Returns the number of persisted batches that were large enough to be buffered.
+    pub fn large_batch_count(&self) -> u64 {
+        self.database().large_batch_count.load(Ordering::Relaxed)
+    }
+
+    /// Writes a bounded range of the buffered rows to their tables, durably. Repeated calls empty
+    /// the buffers, which frees their memory and shortens the next start.
+    pub fn sweep_buffers(&self) -> Result<(), StorageError> {
+        self.database().sweep_buffers()
     }
 
     /// Blocks until a running call of [`Self::persist`] or [`Self::persist_blocks`] has ended.

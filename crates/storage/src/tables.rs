@@ -14,6 +14,10 @@ use serde::Serialize;
 /// The disk format version in the chain's `state` record and in each shard's marker, which
 /// snapshots carry too.
 pub(crate) const FORMAT_VERSION: u32 = 3;
+/// The version in a shard's marker while the shard has a journal. It is written in the transaction
+/// of the first chunk, so that releases which would read stale rows refuse the shard. The data
+/// directory gets the same number beforehand.
+pub(crate) const JOURNALLED_FORMAT_VERSION: u32 = 6;
 
 /// The number of records and the size of one table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -141,7 +145,7 @@ pub(crate) const REVERSE_DIFFS: TableDefinition =
 pub(crate) const REMOVED_KEYS: TableDefinition = TableDefinition { name: "removals", index: 4 };
 /// A shard's metadata: `marker` -> `version (4), shard (1), shards (1), block (8), block hash (32),
 /// oldest (8)`, which gives the shard's latest block and the oldest block whose state it can still
-/// serve.
+/// serve. `journal` -> `postcard of JournalHeader, crc32c (4)`; absent while there is no journal.
 pub(crate) const SHARD_META: TableDefinition = TableDefinition { name: "meta", index: 5 };
 
 /// The upper levels of the state trie: a cache that is rebuilt when in doubt, see
@@ -151,10 +155,30 @@ pub(crate) const SHARD_META: TableDefinition = TableDefinition { name: "meta", i
 /// `block (8), sum of the records' crc32c (4), crc32c (4)`: the partition's marker.
 pub(crate) const TRIE_NODES: TableDefinition = TableDefinition { name: "trie", index: 6 };
 
-/// The tables of a state shard that hold no derived data.
+/// The tables of the flat state, at the positions of their indices.
+pub(crate) const FLAT_TABLES: [TableDefinition; 2] = [ACCOUNTS, STORAGE];
+/// The journal of each flat table, with the changes that the table may lack, see
+/// `state/shard/journal.rs`: `chunk number (8)` -> `round (8), rows, crc32c of key and bytes (4)`.
+/// The rows are sorted, and packed as in `state/row_buffer.rs`. The sweep writes them to their
+/// table in that round.
+pub(crate) const JOURNALS: [TableDefinition; 2] = [
+    TableDefinition { name: "account_journal", index: 7 },
+    TableDefinition { name: "storage_journal", index: 8 },
+];
+
+/// The tables of a state shard in a snapshot file of format 3.
 pub(crate) const PRIMARY_SHARD_TABLES: &[TableDefinition] =
     &[ACCOUNTS, STORAGE, CODES, REVERSE_DIFFS, REMOVED_KEYS, SHARD_META];
 
 /// All tables of a state shard.
-pub(crate) const ALL_SHARD_TABLES: &[TableDefinition] =
-    &[ACCOUNTS, STORAGE, CODES, REVERSE_DIFFS, REMOVED_KEYS, SHARD_META, TRIE_NODES];
+pub(crate) const ALL_SHARD_TABLES: &[TableDefinition] = &[
+    ACCOUNTS,
+    STORAGE,
+    CODES,
+    REVERSE_DIFFS,
+    REMOVED_KEYS,
+    SHARD_META,
+    TRIE_NODES,
+    JOURNALS[0],
+    JOURNALS[1],
+];

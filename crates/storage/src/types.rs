@@ -3,7 +3,7 @@
 use alloy_primitives::{Address, B256, U256};
 pub use blockraft_primitives::StateMachineUpdate;
 use blockraft_primitives::{
-    Account, AppliedLogPosition, NodeId, PoolAdmissionId, PoolTransactionRecord, limits,
+    Account, AppliedLogPosition, NodeId, PoolAdmissionId, PoolTransactionRecord,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -33,17 +33,9 @@ pub struct StoreOptions {
     /// survives a killed process but not a machine crash, which suits a chain that lives only as
     /// long as its process.
     pub is_durable: bool,
-}
-
-impl Default for StoreOptions {
-    fn default() -> Self {
-        Self {
-            state_history_blocks: limits::STATE_HISTORY_BLOCK_COUNT_DEFAULT,
-            retained_blocks: u64::MAX,
-            map_bytes_max: limits::MDBX_MAP_BYTES_MAX,
-            is_durable: true,
-        }
-    }
+    /// The limit on the memory of changed rows that large tables of the state collect before they
+    /// write them, for all shards together.
+    pub row_buffer_bytes: usize,
 }
 
 /// The amount of applied data that is not yet persisted.

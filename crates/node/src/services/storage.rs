@@ -5,7 +5,7 @@ use crate::{config::NodeServicesConfig, development::fork_base::ForkBaseTask, er
 use blockraft_cluster::membership::{check_configured_members, renew_raft_id_if_needed};
 use blockraft_pipeline::{
     ChainError,
-    apply::PersistenceService,
+    apply::{PersistBacklogLimit, PersistenceService},
     chain::{self, ChainOptions, ReplicatedChain},
     modes::has_logged_forkchoice,
     pick::BlockBuilder,
@@ -160,7 +160,11 @@ impl BlockPersistenceHandle {
         config: &NodeServicesConfig,
         chain: &ReplicatedChain,
     ) -> Result<Self, NodeError> {
-        let persistence = Arc::new(PersistenceService::new(trie_memory_bytes(config)));
+        let mut backlog_limit = PersistBacklogLimit::new(trie_memory_bytes(config));
+        if config.storage.is_temporary {
+            backlog_limit = backlog_limit.for_temporary_chain();
+        }
+        let persistence = Arc::new(PersistenceService::new(backlog_limit));
         let (failure, failure_receiver) = oneshot::channel();
         let store = chain.store().clone();
         let running = persistence.clone();

@@ -7,7 +7,8 @@
 
 use crate::{chain::ReplicatedChain, clock::Stopwatch};
 use blockraft_primitives::limits::{
-    UNPERSISTED_BLOCK_COUNT_MAX, UNPERSISTED_BYTES_MAX, UNPERSISTED_STATE_KEY_COUNT_MAX,
+    TEMPORARY_UNPERSISTED_BLOCK_COUNT_MAX, UNPERSISTED_BLOCK_COUNT_MAX, UNPERSISTED_BYTES_MAX,
+    UNPERSISTED_STATE_KEY_COUNT_MAX,
 };
 use blockraft_storage::{PersistBacklog, is_state_cold};
 use std::time::Duration;
@@ -32,6 +33,7 @@ const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct PersistBacklogLimit {
     /// The number of changed keys at which a write begins.
     batch_key_count: usize,
+    block_count_max: usize,
     bytes_max: usize,
 }
 
@@ -42,20 +44,26 @@ impl PersistBacklogLimit {
         let bytes = trie_memory_bytes / BACKLOG_MEMORY_DIVISOR;
         Self {
             batch_key_count: keys.clamp(BATCH_KEY_COUNT_MIN, UNPERSISTED_STATE_KEY_COUNT_MAX / 4),
+            block_count_max: UNPERSISTED_BLOCK_COUNT_MAX,
             bytes_max: bytes.clamp(BACKLOG_BYTES_MIN, UNPERSISTED_BYTES_MAX),
         }
     }
 
+    /// Returns the limit for a chain that is deleted when its process ends.
+    pub const fn for_temporary_chain(self) -> Self {
+        Self { block_count_max: TEMPORARY_UNPERSISTED_BLOCK_COUNT_MAX, ..self }
+    }
+
     /// Returns whether the backlog is small enough to apply another entry.
     pub fn has_capacity(self, backlog: PersistBacklog) -> bool {
-        backlog.block_count < UNPERSISTED_BLOCK_COUNT_MAX
+        backlog.block_count < self.block_count_max
             && backlog.key_count < UNPERSISTED_STATE_KEY_COUNT_MAX
             && backlog.memory_bytes < self.bytes_max
     }
 
     /// Returns whether a write should begin now, so that applying can continue while it runs.
     pub(crate) fn is_batch_full(self, backlog: PersistBacklog) -> bool {
-        backlog.block_count > UNPERSISTED_BLOCK_COUNT_MAX / 2
+        backlog.block_count > self.block_count_max / 2
             || backlog.key_count >= self.batch_key_count
             || backlog.memory_bytes > self.bytes_max / 2
     }

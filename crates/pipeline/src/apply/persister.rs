@@ -29,6 +29,10 @@ const IDLE_BLOCK_COUNT_MAX: usize = 32;
 /// Delay before a write is retried after the disk was full.
 const FULL_DISK_RETRY_DELAY: Duration = Duration::from_secs(2);
 
+/// The time without a large batch after which buffered state rows are written to their tables.
+/// Bursts of load that follow each other sooner share the buffers.
+const BUFFER_DRAIN_DELAY: Duration = Duration::from_secs(30);
+
 /// Maximum number of threads that write shards concurrently.
 const SHARD_WRITER_COUNT_MAX: usize = 4;
 
@@ -81,6 +85,24 @@ impl WriteBatchingPolicy {
     }
 }
 
+/// Decides when the state's buffered rows are written out because the load has ended.
+#[derive(Debug, Default)]
+struct BufferDrainPolicy {
+    large_batch_count: u64,
+    /// The persister's running time when that count last changed.
+    last_large_batch_at: Duration,
+}
+
+impl BufferDrainPolicy {
+    /// Returns whether to drain, given the persister's running time and the store's count.
+    fn should_drain(&mut self, now: Duration, large_batch_count: u64) -> bool {
+        if std::mem::replace(&mut self.large_batch_count, large_batch_count) != large_batch_count {
+            self.last_large_batch_at = now;
+        }
+        now >= self.last_large_batch_at + BUFFER_DRAIN_DELAY
+    }
+}
+
 /// Postpones writes of empty blocks, twice as long after each one.
 #[derive(Debug, Default)]
 struct IdleWriteBackoff {
@@ -104,10 +126,10 @@ impl IdleWriteBackoff {
 }
 
 impl PersistenceService {
-    /// Creates the service of a node whose trie may use this much memory.
-    pub fn new(trie_memory_bytes: usize) -> Self {
+    /// Creates the service that keeps the backlog within this limit.
+    pub fn new(backlog_limit: PersistBacklogLimit) -> Self {
         Self {
-            backlog_limit: PersistBacklogLimit::new(trie_memory_bytes),
+            backlog_limit,
             requests: Mutex::default(),
             request_signal: Condvar::new(),
             persisted_signal: Condvar::new(),
@@ -126,9 +148,17 @@ impl PersistenceService {
         let mut since_last_write = Stopwatch::start();
         let mut batching = WriteBatchingPolicy::default();
         let mut idle = IdleWriteBackoff::default();
+        let running = Stopwatch::start();
+        let mut draining = BufferDrainPolicy::default();
         let mut persisted_settings = store.settings();
         loop {
             let stopping = self.wait_for_request(PERSIST_INTERVAL);
+            let is_buffering = store.buffer_usage().journal_bytes > 0;
+            let is_quiet = draining.should_drain(running.elapsed(), store.large_batch_count());
+            if is_buffering && is_quiet && !stopping && !self.is_disk_full() {
+                drain_buffers(store)?;
+            }
+
             let elapsed = since_last_write.elapsed();
             let backlog = store.unpersisted_backlog();
             record_backlog(backlog);
@@ -175,7 +205,11 @@ impl PersistenceService {
             }
 
             persisted_settings = settings;
-            if backlog.block_count > 0 {
+            // Buffered rows cost the same in any batch, and after a short one their pages are still
+            // cached.
+            if is_buffering {
+                batching = WriteBatchingPolicy::default();
+            } else if backlog.block_count > 0 {
                 batching.record_write(since_last_write.elapsed());
             }
             self.set_disk_full(false);
@@ -245,6 +279,17 @@ impl PersistenceService {
     }
 }
 
+/// Writes the next range of the state's buffered rows. On a full disk they stay in their journal.
+fn drain_buffers(store: &Store) -> Result<(), ChainError> {
+    match store.sweep_buffers() {
+        Err(error) if error.is_out_of_space() => {
+            tracing::debug!(%error, "cannot write buffered state rows because the disk is full");
+            Ok(())
+        }
+        result => Ok(result?),
+    }
+}
+
 fn record_backlog(backlog: PersistBacklog) {
     metrics::gauge!("blockraft_storage_backlog_blocks").set(backlog.block_count as f64);
 }
@@ -278,6 +323,17 @@ mod tests {
         assert_eq!(rounds(8.0, true), 4, "the number of blocks is bounded");
         assert_eq!([rounds(0.0, false), rounds(0.5, true)], [1, 60], "a round without a block");
         assert_eq!([rounds(0.5, false), rounds(0.5, true)], [1, 1], "a transaction");
+    }
+
+    #[test]
+    fn buffers_drain_half_a_minute_after_the_last_large_batch() {
+        let mut policy = BufferDrainPolicy::default();
+        for (second, large_batch_count, expected) in
+            [(29, 0, false), (30, 0, true), (31, 1, false), (60, 1, false), (61, 1, true)]
+        {
+            let now = Duration::from_secs(second);
+            assert_eq!(policy.should_drain(now, large_batch_count), expected, "second {second}");
+        }
     }
 
     #[test]

@@ -220,12 +220,13 @@ impl TrieMaintenance {
         let bytes_max = self.memory_bytes_max;
         let target_bytes = bytes_max - bytes_max / 8;
         self.update_persisted_tick(store)?;
-        let mut bytes = self.evict(trie, now, trie.memory_bytes(), target_bytes);
+        // Light nodes need no record, and a flush of a large contract rewrites all of its records.
+        let mut bytes = self.evict(trie, None, trie.memory_bytes(), target_bytes);
         if bytes > target_bytes {
             // The rest is not on disk yet, but a write that is running may suffice.
             store.wait_for_running_write();
             self.update_persisted_tick(store)?;
-            bytes = self.evict(trie, now, bytes, target_bytes);
+            bytes = self.evict(trie, Some(now), bytes, target_bytes);
         }
         if bytes > target_bytes {
             // Every partition has queued a flush by now.
@@ -233,7 +234,7 @@ impl TrieMaintenance {
                 Err(error) if !error.is_out_of_space() => return Err(error.into()),
                 _ => self.update_persisted_tick(store)?,
             }
-            bytes = self.evict(trie, now, bytes, target_bytes);
+            bytes = self.evict(trie, Some(now), bytes, target_bytes);
         }
         metrics::counter!("blockraft_trie_reads_total").absolute(self.trie_store.read_count());
         metrics::gauge!("blockraft_trie_memory_bytes").set(bytes as f64);
@@ -247,12 +248,12 @@ impl TrieMaintenance {
     }
 
     /// Evicts trie partitions round-robin until the trie uses at most `target_bytes` or every
-    /// partition was visited. Each is also flushed, so that its heavy branches can be evicted in
-    /// the next round. Returns the bytes that remain in use.
+    /// partition was visited. With `flush_at`, each is also flushed, so that its heavy branches
+    /// can be evicted in the next round. Returns the bytes that remain in use.
     fn evict(
         &self,
         trie: &mut StateTrie,
-        now: TrieClockAtBlock,
+        flush_at: Option<TrieClockAtBlock>,
         mut bytes: usize,
         target_bytes: usize,
     ) -> usize {
@@ -264,7 +265,9 @@ impl TrieMaintenance {
             bytes = bytes.saturating_sub(step.freed_bytes);
             if let Some(prefix) = step.finished_partition {
                 visited += 1;
-                if flushed[usize::from(prefix)] < now.tick {
+                if let Some(now) = flush_at
+                    && flushed[usize::from(prefix)] < now.tick
+                {
                     self.flush_unless_queued(trie, prefix, now);
                 }
             }

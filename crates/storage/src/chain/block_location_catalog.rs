@@ -1,10 +1,12 @@
 //! The catalog rows that record which table or file holds each block. They change in the MDBX
 //! transaction that moves the blocks.
 
-use super::checksum;
 use crate::{
     StorageError,
-    mdbx::env::{MdbxReadTx, MdbxWriteTx},
+    mdbx::{
+        checksum,
+        env::{MdbxReadTx, MdbxWriteTx},
+    },
     tables::{BLOCK_META, SEGMENTS},
 };
 use serde::{Deserialize, Serialize};

@@ -4,10 +4,12 @@
 
 use super::{
     body_encoding::{DecodedBlockBody, decode_body, encode_body},
-    checksum::{self, CHECKSUM_BYTES},
     index_keys::{self, BlockSearchKey},
 };
-use crate::StorageError;
+use crate::{
+    StorageError,
+    mdbx::checksum::{self, CHECKSUM_BYTES},
+};
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{B256, Bytes, keccak256};
 use alloy_rlp::{Decodable, Encodable, RlpDecodable, RlpEncodable};

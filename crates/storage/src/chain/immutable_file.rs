@@ -2,8 +2,11 @@
 //!
 //! A file is valid only once the chain's catalog lists it, so it needs no temporary name.
 
-use super::checksum::{self, CHECKSUM_BYTES};
-use crate::{StorageError, datadir::sync_dir};
+use crate::{
+    StorageError,
+    datadir::sync_dir,
+    mdbx::checksum::{self, CHECKSUM_BYTES},
+};
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
     fs::File,

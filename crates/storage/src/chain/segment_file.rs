@@ -16,11 +16,10 @@
 use super::{
     block_chunks::{BlockSliceDirectory, SLICE_TARGET_BYTES, SlicedBlock},
     block_record::{EncodedBlockParts, StoredBlockPart},
-    checksum,
     immutable_file::{ImmutableFileReader, ImmutableFileWriter},
     size_bounded_cache::BoundedCache,
 };
-use crate::StorageError;
+use crate::{StorageError, mdbx::checksum};
 use alloy_primitives::Bytes;
 use blockraft_primitives::limits::{
     BLOCK_CACHE_BYTES_MAX, BLOCK_INDEX_CACHE_BYTES_MAX, OPEN_SEGMENT_COUNT_MAX,

@@ -12,11 +12,13 @@
 
 use super::{
     block_location_catalog::BlockFileCatalogEntry,
-    checksum::{self, CHECKSUM_BYTES},
     immutable_file::{ImmutableFileReader, ImmutableFileWriter},
     index_keys::BlockSearchKey,
 };
-use crate::{BlockSearchOrder, StorageError};
+use crate::{
+    BlockSearchOrder, StorageError,
+    mdbx::checksum::{self, CHECKSUM_BYTES},
+};
 use serde::{Deserialize, Serialize};
 use std::{ops::Range, path::PathBuf, sync::Arc};
 

@@ -1,6 +1,8 @@
 //! The cores and the memory of a node, from which its thread pools and caches take their sizes.
 
 use super::system_resources::memory_limit_bytes;
+use crate::StoreOptions;
+use blockraft_primitives::limits;
 use std::{sync::OnceLock, thread::available_parallelism};
 
 /// The number of cores up to which every pool may use all of them.
@@ -19,6 +21,18 @@ pub struct ResourceBudget {
     pub cores: usize,
     /// The memory in bytes, including the page cache; `u64::MAX` if it is not known.
     pub memory_bytes: u64,
+}
+
+impl Default for StoreOptions {
+    fn default() -> Self {
+        Self {
+            state_history_blocks: limits::STATE_HISTORY_BLOCK_COUNT_DEFAULT,
+            retained_blocks: u64::MAX,
+            map_bytes_max: limits::MDBX_MAP_BYTES_MAX,
+            is_durable: true,
+            row_buffer_bytes: ResourceBudget::current().row_buffer_bytes(),
+        }
+    }
 }
 
 impl ResourceBudget {
@@ -95,6 +109,11 @@ impl ResourceBudget {
     /// Returns the default memory limit of the state trie.
     pub fn trie_memory_bytes(self) -> usize {
         usize::try_from(self.memory_bytes / 4).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the limit on the memory of the state's buffered rows.
+    fn row_buffer_bytes(self) -> usize {
+        (self.memory_bytes / 10).min(limits::STATE_ROW_BUFFER_BYTES_MAX as u64) as usize
     }
 
     /// Returns the size of a cache. It shrinks with the memory, down to a quarter of `full_bytes`.

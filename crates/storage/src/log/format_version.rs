@@ -8,8 +8,9 @@ use crate::{
     StorageError, StoreOptions,
     datadir::{self, MDBX_DATA_FILE},
     mdbx::env::MdbxEnv,
-    tables::{LOG_META, LOG_TABLES},
+    tables::{JOURNALLED_FORMAT_VERSION, LOG_META, LOG_TABLES},
 };
+use parking_lot::Mutex;
 use signet_libmdbx::SyncMode;
 use std::{
     os::unix::fs::{MetadataExt, chown},
@@ -38,10 +39,12 @@ pub(super) fn verify_or_write_format(
     map_bytes_max: usize,
 ) -> Result<(), StorageError> {
     match read_version(folder, map_bytes_max)? {
-        Some(DIRECTORY_FORMAT | DOWNGRADE_FENCE_FORMAT) => datadir::remove_folder(
-            &folder.path.join(TEMPORARY_FOLDER),
-            datadir::DataFolderKind::MdbxEnv,
-        ),
+        Some(DIRECTORY_FORMAT | DOWNGRADE_FENCE_FORMAT | JOURNALLED_FORMAT_VERSION) => {
+            datadir::remove_folder(
+                &folder.path.join(TEMPORARY_FOLDER),
+                datadir::DataFolderKind::MdbxEnv,
+            )
+        }
         Some(got) => {
             let location = folder.path.display().to_string();
             Err(StorageError::UnsupportedVersion { location, got, expected: DIRECTORY_FORMAT })
@@ -61,6 +64,31 @@ pub(crate) fn set_downgrade_fence(
     match (read_version(folder, options.map_bytes_max)?, is_fenced) {
         (None | Some(DIRECTORY_FORMAT), true) => write_version(folder, DOWNGRADE_FENCE_FORMAT),
         (Some(DOWNGRADE_FENCE_FORMAT), false) => write_format(folder),
+        _ => Ok(()),
+    }
+}
+
+/// Sets [`JOURNALLED_FORMAT_VERSION`] while a shard may have a journal. The tools of earlier
+/// releases would take such a shard for damaged, and rebuild it. Afterwards the format is
+/// [`DOWNGRADE_FENCE_FORMAT`], until [`set_downgrade_fence`] finds that unnecessary.
+pub(crate) fn set_journal_fence(
+    path: &Path,
+    options: StoreOptions,
+    is_fenced: bool,
+) -> Result<(), StorageError> {
+    // Two generations may be open, and a process can open an MDBX environment only once.
+    static WRITER: Mutex<()> = Mutex::new(());
+
+    if !options.is_durable {
+        return Ok(());
+    }
+    let _writer = WRITER.lock();
+    let folder = &super::new_log_folder(path, options);
+    match (read_version(folder, options.map_bytes_max)?, is_fenced) {
+        (Some(DIRECTORY_FORMAT | DOWNGRADE_FENCE_FORMAT), true) => {
+            write_version(folder, JOURNALLED_FORMAT_VERSION)
+        }
+        (Some(JOURNALLED_FORMAT_VERSION), false) => write_version(folder, DOWNGRADE_FENCE_FORMAT),
         _ => Ok(()),
     }
 }

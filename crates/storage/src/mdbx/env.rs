@@ -25,8 +25,9 @@ use signet_libmdbx::{
     tx::{Cursor, PtrUnsync},
 };
 use std::{
+    any::Any,
     borrow::Cow,
-    cell::Cell,
+    cell::{Cell, OnceCell},
     fmt, fs,
     path::{Path, PathBuf},
     sync::OnceLock,
@@ -104,7 +105,7 @@ struct ReadTxPool {
 struct PooledReadTx {
     tx: TxUnsync<Ro>,
     epoch: u64,
-    memoized: Cell<Option<(u64, u64)>>,
+    attachment: OnceCell<Box<dyn Any + Send>>,
 }
 
 /// An MDBX transaction that holds the environment's write lock.
@@ -218,7 +219,7 @@ impl MdbxEnv {
         let tx = self.environment.begin_ro_unsync().map_err(|e| self.error("begin read", e))?;
         Ok(MdbxReadTx {
             env: self,
-            reader: Some(PooledReadTx { tx, epoch, memoized: Cell::new(None) }),
+            reader: Some(PooledReadTx { tx, epoch, attachment: OnceCell::new() }),
         })
     }
 
@@ -324,18 +325,23 @@ impl MdbxReadTx<'_> {
         Ok(MdbxTableSize { entries: stat.entries() as u64, bytes: (pages * PAGE_BYTES) as u64 })
     }
 
-    /// Memoizes two numbers that `derive` computes from this read transaction's snapshot. The
-    /// result is cached for as long as the pool reuses the transaction.
-    pub(crate) fn memoize(
+    /// Attaches a value that `derive` computes from this snapshot, unless one is attached. It stays
+    /// for as long as the pool reuses the transaction.
+    pub(crate) fn attach_once<T: Any + Send>(
         &self,
-        derive: impl FnOnce(&Self) -> Result<(u64, u64), StorageError>,
-    ) -> Result<(u64, u64), StorageError> {
-        if let Some(memoized) = self.reader().memoized.get() {
-            return Ok(memoized);
+        derive: impl FnOnce() -> Result<T, StorageError>,
+    ) -> Result<(), StorageError> {
+        let attachment = &self.reader().attachment;
+        if attachment.get().is_none() {
+            let value = derive()?;
+            attachment.get_or_init(|| Box::new(value));
         }
-        let memoized = derive(self)?;
-        self.reader().memoized.set(Some(memoized));
-        Ok(memoized)
+        Ok(())
+    }
+
+    /// Returns the value of [`Self::attach_once`].
+    pub(crate) fn attachment<T: Any>(&self) -> Option<&T> {
+        self.reader().attachment.get()?.downcast_ref()
     }
 
     /// Returns MDBX's own record of a table's B-tree in this snapshot.
@@ -410,6 +416,11 @@ impl MdbxTx<'_, Rw> {
     pub(crate) fn delete(&self, table: TableDefinition, key: &[u8]) -> Result<bool, StorageError> {
         check_record_size(table, key, &[])?;
         self.tx.del(self.env.database(table), key, None).map_err(|e| self.env.error("delete", e))
+    }
+
+    /// Deletes all records of a table.
+    pub(crate) fn clear(&self, table: TableDefinition) -> Result<(), StorageError> {
+        self.tx.clear_db(self.env.database(table)).map_err(|e| self.env.error("clear", e))
     }
 
     /// Commits the transaction. Its writes become visible, and durable if the environment is

@@ -12,7 +12,7 @@ use super::{
 use crate::{ResourceBudget, StorageError, tables::TableDefinition};
 use parking_lot::Mutex;
 use signet_libmdbx::Ro;
-use std::{collections::BTreeMap, fs::File, ops::Bound, os::unix::fs::FileExt};
+use std::{borrow::Cow, collections::BTreeMap, fs::File, ops::Bound, os::unix::fs::FileExt};
 
 /// The number of pages in a read-ahead window of a throttled scan (512 KiB).
 const WINDOW_PAGES_MIN: usize = 128;
@@ -36,6 +36,14 @@ const BRANCH_PAGE_TYPE: usize = 1;
 type KeyRangeEnd = Option<Vec<u8>>;
 /// The key ranges of an MDBX table whose pages were prefetched, by their first key.
 type PrefetchedKeyRanges = BTreeMap<Vec<u8>, KeyRangeEnd>;
+
+/// A page of a table's B-tree.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct TreePage {
+    number: u32,
+    /// The end of the page's key range, and the start of the next page's.
+    pub(crate) end: KeyRangeEnd,
+}
 
 /// Prefetches MDBX pages into the page cache during one pass over the tables, a window of keys at a
 /// time. Each window is requested once, even if the pass spans several transactions and threads.
@@ -117,6 +125,12 @@ impl<'tx> PrefetchingCursor<'tx> {
         Ok(Self { cursor: tx.cursor(table)?, tx, table, prefetcher, window_end: Some(Vec::new()) })
     }
 
+    /// Returns the value of a key.
+    pub(crate) fn get(&mut self, key: &[u8]) -> Result<Option<Cow<'tx, [u8]>>, StorageError> {
+        self.ensure_prefetched(key);
+        self.cursor.get(key)
+    }
+
     /// Returns the first record of the table.
     pub(crate) fn first(&mut self) -> Result<Option<TableRecord<'tx>>, StorageError> {
         self.ensure_prefetched(&[]);
@@ -151,42 +165,83 @@ pub(crate) fn prefetch_keys(
     keys: &[&[u8]],
     following: usize,
 ) -> KeyRangeEnd {
-    prefetch_leaves(tx, table, keys, following)?.pop()?.1
+    let mut leaves = leaves_of_keys(tx, table, keys, following)?;
+    prefetch_pages(tx, &leaves);
+    leaves.pop()?.end
 }
 
-/// Prefetches the B-tree leaf pages for `keys`, and returns each leaf's page number and the end of
-/// its key range. It descends one level at a time, so that branch pages are requested together too.
-fn prefetch_leaves(
+/// Returns the leaves that hold the sorted `keys`, and up to `following` leaves after them.
+fn leaves_of_keys(
     tx: &MdbxReadTx<'_>,
     table: TableDefinition,
     keys: &[&[u8]],
     following: usize,
-) -> Option<Vec<(u32, KeyRangeEnd)>> {
+) -> Option<Vec<TreePage>> {
+    if keys.is_empty() {
+        return None;
+    }
+    find_leaves(tx, table, |file, level, levels_below| {
+        // A branch has more than 16 children on average.
+        let following = following.div_ceil(16_usize.saturating_pow(levels_below));
+        select_children(file, level, keys, following)
+    })
+}
+
+/// Returns the leaves from that of key `first` to that of key `last`, unless there are more than
+/// `count_max`.
+pub(crate) fn leaves_between(
+    tx: &MdbxReadTx<'_>,
+    table: TableDefinition,
+    first: &[u8],
+    last: &[u8],
+    count_max: usize,
+) -> Option<Vec<TreePage>> {
+    find_leaves(tx, table, |file, level, _| {
+        let mut children = select_children(file, level, &[first], count_max)?;
+        children.truncate(children.iter().position(|child| child.ends_after(last))? + 1);
+        Some(children)
+    })
+}
+
+/// Returns the leaves that `select` chooses among the children of each level's pages. It also gets
+/// the number of levels below those children. The branch pages of a level are requested together.
+fn find_leaves(
+    tx: &MdbxReadTx<'_>,
+    table: TableDefinition,
+    select: impl Fn(&File, &[TreePage], u32) -> Option<Vec<TreePage>>,
+) -> Option<Vec<TreePage>> {
     // MDBX's record of a tree: flags (2), height (2), unused here (4), root page (4).
     let file = tx.data_file()?;
     let tree = tx.tree_record(table)?;
-    let height = read_u16(&tree, 2).filter(|height| *height > 0 && !keys.is_empty())?;
-    let mut level = vec![(read_u32(&tree, 8)?, None)];
+    let height = read_u16(&tree, 2).filter(|height| *height > 0)?;
+    let mut level = vec![TreePage { number: read_u32(&tree, 8)?, end: None }];
     for levels_below in (0..height as u32 - 1).rev() {
-        // A branch has more than 16 children on average.
-        let following = following.div_ceil(16_usize.saturating_pow(levels_below));
-        level = select_children(file, &level, keys, following)?;
-        prefetch_pages(file, level.iter().map(|(page, _)| *page).collect());
+        level = select(file, &level, levels_below)?;
+        if levels_below > 0 {
+            prefetch_pages(tx, &level);
+        }
     }
     Some(level)
+}
+
+impl TreePage {
+    /// Returns whether the page's key range ends after `key`.
+    pub(crate) fn ends_after(&self, key: &[u8]) -> bool {
+        is_before_end(key, self.end.as_deref())
+    }
 }
 
 /// Returns the children of `branches` that lead to `keys`, and up to `following` children after
 /// them.
 fn select_children(
     file: &File,
-    branches: &[(u32, KeyRangeEnd)],
+    branches: &[TreePage],
     mut keys: &[&[u8]],
     mut following: usize,
-) -> Option<Vec<(u32, KeyRangeEnd)>> {
+) -> Option<Vec<TreePage>> {
     let mut selected = Vec::new();
     let mut page = [0; PAGE_BYTES];
-    for (number, branch_end) in branches {
+    for TreePage { number, end: branch_end } in branches {
         file.read_exact_at(&mut page, u64::from(*number) * PAGE_BYTES as u64).ok()?;
         // The header has the page's type at byte 10, and the length of the list of nodes at
         // byte 12.
@@ -204,7 +259,8 @@ fn select_children(
                 0 => following -= 1,
                 within => keys = &keys[within..],
             }
-            selected.push((branch_node(&page, index)?.0, end.map(<[u8]>::to_vec)));
+            let number = branch_node(&page, index)?.0;
+            selected.push(TreePage { number, end: end.map(<[u8]>::to_vec) });
         }
     }
     Some(selected)
@@ -218,7 +274,9 @@ fn branch_node(page: &[u8], index: usize) -> Option<(u32, &[u8])> {
 }
 
 /// Prefetches MDBX pages into the page cache in file order, adjacent ones together.
-fn prefetch_pages(file: &File, mut pages: Vec<u32>) {
+pub(crate) fn prefetch_pages(tx: &MdbxReadTx<'_>, pages: &[TreePage]) {
+    let Some(file) = tx.data_file() else { return };
+    let mut pages: Vec<u32> = pages.iter().map(|page| page.number).collect();
     pages.sort_unstable();
     for run in pages.chunk_by(|a, b| {
         b - a <= GAP_PAGES_MAX + 1 && a / REQUEST_PAGES_MAX == b / REQUEST_PAGES_MAX
@@ -284,8 +342,8 @@ mod tests {
     }
 
     /// Returns the keys in these pages of the file, page by page.
-    fn keys_in(tx: &MdbxReadTx<'_>, leaves: &[(u32, KeyRangeEnd)]) -> Vec<Vec<Vec<u8>>> {
-        let keys = |(number, _): &(u32, KeyRangeEnd)| {
+    fn keys_in(tx: &MdbxReadTx<'_>, leaves: &[TreePage]) -> Vec<Vec<Vec<u8>>> {
+        let keys = |TreePage { number, .. }: &TreePage| {
             let mut page = [0; PAGE_BYTES];
             let offset = u64::from(*number) * PAGE_BYTES as u64;
             tx.data_file().unwrap().read_exact_at(&mut page, offset).unwrap();
@@ -304,8 +362,8 @@ mod tests {
             let mut from = Some(Vec::new());
             let mut found = Vec::new();
             while let Some(key) = from {
-                let leaves = prefetch_leaves(&tx, TABLE, &[&key[..]], window).unwrap();
-                from = leaves.last().unwrap().1.clone();
+                let leaves = leaves_of_keys(&tx, TABLE, &[&key[..]], window).unwrap();
+                from = leaves.last().unwrap().end.clone();
                 assert!(leaves.len() == window + 1 || (from.is_none() && leaves.len() <= window));
                 found.extend(keys_in(&tx, &leaves).concat());
             }
@@ -321,7 +379,7 @@ mod tests {
         for share in [0.002, 0.05, 1.0] {
             let wanted: Vec<&[u8]> =
                 keys.iter().filter(|_| rng.random_bool(share)).map(|key| &key[..]).collect();
-            let leaves = keys_in(&tx, &prefetch_leaves(&tx, TABLE, &wanted, 0).unwrap());
+            let leaves = keys_in(&tx, &leaves_of_keys(&tx, TABLE, &wanted, 0).unwrap());
             let is_wanted = |key: &Vec<u8>| wanted.binary_search(&&key[..]).is_ok();
             assert!(leaves.iter().all(|keys| keys.iter().any(is_wanted)), "{share}");
             let found: BTreeSet<_> = leaves.concat().into_iter().filter(is_wanted).collect();
@@ -335,7 +393,7 @@ mod tests {
         let tx = env.begin_read().unwrap();
         let prefetcher = PagePrefetcher::new(49);
         let windows = || prefetcher.windows.lock().values().map(BTreeMap::len).sum::<usize>();
-        let leaves = prefetch_leaves(&tx, TABLE, &[&[]], keys.len()).unwrap().len();
+        let leaves = leaves_of_keys(&tx, TABLE, &[&[]], keys.len()).unwrap().len();
         for after_first_record in [1, leaves.div_ceil(50)] {
             let mut scan = PrefetchingCursor::new(&tx, TABLE, Some(&prefetcher)).unwrap();
             let first = scan.first().unwrap();
@@ -356,8 +414,14 @@ mod tests {
             rng.fill(&mut page[..]);
             page[10..14].copy_from_slice(&[1, 0, 200, 0]);
             file.write_all_at(&page, 0).unwrap();
-            assert_eq!(select_children(&file, &[(0, None)], &[&[]], 1_000), None);
+            assert_eq!(
+                select_children(&file, &[TreePage { number: 0, end: None }], &[&[]], 1_000),
+                None
+            );
         }
-        assert_eq!(select_children(&file, &[(u32::MAX, None)], &[&[]], 0), None);
+        assert_eq!(
+            select_children(&file, &[TreePage { number: u32::MAX, end: None }], &[&[]], 0),
+            None
+        );
     }
 }

@@ -30,6 +30,7 @@ use std::{fs, path::Path, sync::Arc};
 use tempfile::TempDir;
 
 const OPTIONS: StoreOptions = StoreOptions {
+    row_buffer_bytes: 1 << 20,
     state_history_blocks: 0,
     retained_blocks: u64::MAX,
     map_bytes_max: 1 << 28,
@@ -120,7 +121,7 @@ fn migrating_an_empty_log_preserves_its_metadata() {
 
 #[test]
 fn unsupported_disk_formats_are_rejected() {
-    for version in [2, 6] {
+    for version in [2, 7] {
         let dir = TempDir::new().unwrap();
         write_old_log(dir.path(), version, &[]);
         let error = open_log_in(dir.path()).unwrap_err().to_string();

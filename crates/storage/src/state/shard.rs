@@ -2,19 +2,30 @@
 //!
 //! **Invariant:** the marker always matches the data. Both are written in one MDBX transaction, and
 //! every read checks the marker of the snapshot that it reads from.
+//!
+//! Some rows of a large flat table are only in its journal and in memory (`sweep.rs`). The flat
+//! tables are therefore read through `snapshot.rs`, and changed through `flat_tables.rs`.
 
 pub(crate) mod block_diffs;
+mod buffers;
+mod flat_tables;
 mod history;
 mod history_scan;
 mod integrity_scan;
+mod journal;
 mod range_reads;
 mod read_ahead;
+mod snapshot;
+mod sweep;
+#[cfg(test)]
+mod sweep_tests;
 #[cfg(test)]
 mod tests;
 mod trie_table;
 mod write;
 
 use self::{
+    buffers::BufferVersions,
     history::{StateHistoryReader, prune_history, unwind_state, visit_keys_changed_after},
     read_ahead::WriteReadAhead,
     write::StateShardWriter,
@@ -25,15 +36,20 @@ use crate::{
         codec::{decode_account, decode_slot, slot_key},
         env::{MdbxEnv, MdbxReadTx, MdbxWriteTx},
     },
-    tables::{ACCOUNTS, ALL_SHARD_TABLES, CODES, FORMAT_VERSION, SHARD_META, STORAGE},
+    tables::{
+        ACCOUNTS, ALL_SHARD_TABLES, CODES, FORMAT_VERSION, JOURNALLED_FORMAT_VERSION, SHARD_META,
+        STORAGE,
+    },
 };
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256, map::B256Set};
 use blockraft_primitives::{Account, AccountDiff, StateReadError};
 pub use integrity_scan::StateRecordCounts;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use range_reads::StorageSlotCursor;
 use signet_libmdbx::SyncMode;
 use std::{cell::Cell, path::Path};
+pub use sweep::BufferUsage;
+pub(crate) use sweep::SweepPlan;
 pub(crate) use trie_table::TrieRecord;
 pub use trie_table::{StaleTrieKeys, TrieTableWrite, TrieWriteKind};
 
@@ -51,6 +67,9 @@ pub(crate) struct StateShard {
     /// The lock that is held during a write transaction, because the trie's table and the state are
     /// written by different threads.
     write_lock: Mutex<()>,
+    buffers: RwLock<BufferVersions>,
+    /// The limit on the memory of the buffered rows of all shards.
+    row_buffer_bytes: usize,
     index: usize,
     shard_count: usize,
 }
@@ -64,6 +83,14 @@ pub(crate) struct StateShardCheckpoint {
     pub(crate) hash: B256,
     /// The oldest block whose state can still be read from the history.
     pub(crate) oldest_block: u64,
+}
+
+/// The value of a storage slot, and blocks after each of which it has that value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SlotValueSpan {
+    pub(crate) value: U256,
+    pub(crate) first: u64,
+    pub(crate) last: u64,
 }
 
 /// The change of one account by one block.
@@ -100,9 +127,31 @@ impl StateShard {
         shard_count: usize,
         options: StoreOptions,
     ) -> Result<Self, StorageError> {
+        Self::open_beside(path, index, shard_count, options, BufferUsage::default())
+    }
+
+    /// Opens a shard whose buffers share their memory with those of `others`.
+    pub(crate) fn open_beside(
+        path: &Path,
+        index: usize,
+        shard_count: usize,
+        options: StoreOptions,
+        others: BufferUsage,
+    ) -> Result<Self, StorageError> {
         let sync = if options.is_durable { SyncMode::SafeNoSync } else { SyncMode::UtterlyNoSync };
         let env = MdbxEnv::open(path, ALL_SHARD_TABLES, sync, options.map_bytes_max)?;
-        Ok(Self { env, write_lock: Mutex::default(), index, shard_count })
+        let mut shard = Self {
+            env,
+            write_lock: Mutex::default(),
+            buffers: RwLock::default(),
+            row_buffer_bytes: options.row_buffer_bytes,
+            index,
+            shard_count,
+        };
+        // The buffers of a running node exceed their limit by the error in the estimate of a batch.
+        let bytes_max = options.row_buffer_bytes + options.row_buffer_bytes / 4;
+        shard.load_journal(bytes_max.saturating_sub(others.row_bytes))?;
+        Ok(shard)
     }
 
     pub(crate) fn env(&self) -> &MdbxEnv {
@@ -112,9 +161,7 @@ impl StateShard {
     /// Reads the shard's marker (its latest block and the start of its history), or returns `None`
     /// if the shard was never written.
     pub(crate) fn marker(&self) -> Result<Option<StateShardCheckpoint>, StorageError> {
-        let tx = self.env.begin_read()?;
-        let bytes = tx.get(SHARD_META, MARKER_KEY)?;
-        bytes.map(|bytes| self.decode_marker(&bytes)).transpose()
+        self.read_marker(&self.env.begin_read()?)
     }
 
     /// Writes the changes of the blocks after the shard's latest block, up to `target`, and skips
@@ -126,36 +173,55 @@ impl StateShard {
         codes: &[(B256, &Bytes)],
         target: StateShardCheckpoint,
     ) -> Result<(), StorageError> {
+        self.write_changes_by_plan(changes, codes, target, SweepPlan::DRAIN)
+    }
+
+    /// Like [`Self::write_changes`], but may leave rows in the shard's buffers.
+    pub(crate) fn write_changes_by_plan(
+        &self,
+        changes: &[HashedAccountChange<'_>],
+        codes: &[(B256, &Bytes)],
+        target: StateShardCheckpoint,
+        plan: SweepPlan,
+    ) -> Result<(), StorageError> {
         let _writer = self.write_lock.lock();
         let marker = self.marker()?;
-        let tx = self.env.begin_write()?;
         // A shard without a marker has no history: it starts at `target`.
         let first = marker.map_or(target.number, |marker| marker.number) + 1;
-        let read_ahead = WriteReadAhead::new(self, changes);
-        let mut writer =
-            StateShardWriter::new(&tx, first, target.number, target.oldest_block, read_ahead)?;
-        for group in changes.chunk_by(|a, b| a.hashed_address == b.hashed_address) {
-            // Skip the changes that are already written. They come first, because a group is in
-            // block order.
-            let is_old = |change: &HashedAccountChange<'_>| {
-                marker.is_some_and(|marker| change.block_number <= marker.number)
-            };
-            let new = &group[group.partition_point(is_old)..];
-            if !new.is_empty() {
-                writer.write(new)?;
+        self.update(plan, Some(target), |tx, tables| {
+            let read_ahead = WriteReadAhead::new(self, changes);
+            let mut writer = StateShardWriter::new(
+                tables,
+                first,
+                target.number,
+                target.oldest_block,
+                read_ahead,
+            );
+            for group in changes.chunk_by(|a, b| a.hashed_address == b.hashed_address) {
+                // Skip the changes that are already written. They come first, because a group is in
+                // block order.
+                let is_old = |change: &HashedAccountChange<'_>| {
+                    marker.is_some_and(|marker| change.block_number <= marker.number)
+                };
+                let new = &group[group.partition_point(is_old)..];
+                if !new.is_empty() {
+                    writer.write(new)?;
+                }
             }
-        }
-        writer.finish(&tx)?;
-        put_codes(&tx, codes)?;
-        if marker.is_some_and(|marker| marker.oldest_block < target.oldest_block) {
-            self.prune_trie(&tx, target.oldest_block)?;
-            prune_history(&tx, target.oldest_block)?;
-        }
-        self.put_marker(&tx, target)?;
-        fail::fail_point!("persist-shard-before-commit", |_| Err(StorageError::Injected {
-            point: "persist-shard-before-commit"
-        }));
-        tx.commit()
+            writer.finish(tx)?;
+            put_codes(tx, codes)?;
+            if marker.is_some_and(|marker| marker.oldest_block < target.oldest_block) {
+                self.prune_trie(tx, target.oldest_block)?;
+                prune_history(tx, tables, target.oldest_block)?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Writes a bounded range of the buffered rows to their tables.
+    pub(crate) fn sweep_buffers(&self) -> Result<(), StorageError> {
+        let _writer = self.write_lock.lock();
+        self.update(SweepPlan::DRAIN, self.marker()?, |_, _| Ok(()))
     }
 
     /// Writes accounts of block 0, sorted by hashed address, to a shard that has not recorded any
@@ -165,45 +231,36 @@ impl StateShard {
         accounts: &[HashedAccountChange<'_>],
         codes: &[(B256, &Bytes)],
     ) -> Result<(), StorageError> {
-        let tx = self.env.begin_write()?;
-        let mut writer = StateShardWriter::new(
-            &tx,
-            GENESIS_BLOCK_NUMBER + 1,
-            GENESIS_BLOCK_NUMBER,
-            GENESIS_BLOCK_NUMBER,
-            WriteReadAhead::new(self, accounts),
-        )?;
-        accounts.chunks(1).try_for_each(|account| writer.write(account))?;
-        writer.finish(&tx)?;
-        put_codes(&tx, codes)?;
-        tx.commit()
+        self.update(SweepPlan::DRAIN, None, |tx, tables| {
+            let mut writer = StateShardWriter::new(
+                tables,
+                GENESIS_BLOCK_NUMBER + 1,
+                GENESIS_BLOCK_NUMBER,
+                GENESIS_BLOCK_NUMBER,
+                WriteReadAhead::new(self, accounts),
+            );
+            accounts.chunks(1).try_for_each(|account| writer.write(account))?;
+            writer.finish(tx)?;
+            put_codes(tx, codes)
+        })
     }
 
     /// Unwinds the shard to block `number`, whose hash is `hash`.
     pub(crate) fn unwind(&self, number: u64, hash: B256) -> Result<(), StorageError> {
-        let location = || format!("state shard {}", self.index);
-        let Some(marker) = self.marker()? else {
-            return Err(StorageError::corrupt(
-                location(),
-                "it has no record of which block it is at",
-            ));
-        };
+        let marker = self.snapshot()?.marker()?;
         if number < marker.oldest_block {
             let problem = format!(
                 "it cannot be rolled back to block {number}, because its history begins at block {}",
                 marker.oldest_block
             );
-            return Err(StorageError::corrupt(location(), problem));
+            return Err(StorageError::corrupt(format!("state shard {}", self.index), problem));
         }
         let _writer = self.write_lock.lock();
-        let tx = self.env.begin_write()?;
-        self.unwind_trie(&tx, number)?;
-        unwind_state(&tx, marker.number, number, marker.oldest_block)?;
-        self.put_marker(
-            &tx,
-            StateShardCheckpoint { number, hash, oldest_block: marker.oldest_block },
-        )?;
-        tx.commit()
+        let target = StateShardCheckpoint { number, hash, oldest_block: marker.oldest_block };
+        self.update(SweepPlan::DRAIN, Some(target), |tx, tables| {
+            self.unwind_trie(tx, number)?;
+            unwind_state(tx, tables, marker.number, number, marker.oldest_block)
+        })
     }
 
     /// Returns the account after block `number`, which must not be above the head.
@@ -212,12 +269,12 @@ impl StateShard {
         hashed: &B256,
         number: u64,
     ) -> Result<Option<Account>, StateReadError> {
-        let tx = self.env.begin_read()?;
-        let is_historical = self.needs_history(&tx, number)?;
-        let Some(bytes) = tx.get(ACCOUNTS, hashed.as_slice())? else { return Ok(None) };
+        let snapshot = self.snapshot()?;
+        let is_historical = snapshot.needs_history(number)?;
+        let Some(bytes) = snapshot.get(ACCOUNTS, hashed.as_slice())? else { return Ok(None) };
         let flat = decode_account(&bytes)?;
         if is_historical {
-            return Ok(StateHistoryReader::new(&tx, number)?.account(
+            return Ok(StateHistoryReader::new(&snapshot.tx, number)?.account(
                 hashed,
                 flat.value,
                 flat.history_index,
@@ -232,20 +289,23 @@ impl StateShard {
         address: &B256,
         slot: &B256,
         number: u64,
-    ) -> Result<U256, StateReadError> {
-        let tx = self.env.begin_read()?;
-        let is_historical = self.needs_history(&tx, number)?;
-        let Some(bytes) = tx.get(STORAGE, &slot_key(address, slot))? else { return Ok(U256::ZERO) };
-        let flat = decode_slot(&bytes)?;
-        if is_historical {
-            return Ok(StateHistoryReader::new(&tx, number)?.slot(
-                address,
-                slot,
-                flat.value,
-                flat.history_index,
-            )?);
-        }
-        Ok(flat.value)
+    ) -> Result<SlotValueSpan, StateReadError> {
+        let snapshot = self.snapshot()?;
+        let is_historical = snapshot.needs_history(number)?;
+        let (value, next_change) = match snapshot.get(STORAGE, &slot_key(address, slot))? {
+            Some(bytes) => {
+                let flat = decode_slot(&bytes)?;
+                if is_historical {
+                    let mut history = StateHistoryReader::new(&snapshot.tx, number)?;
+                    history.slot_until_change(address, slot, flat.value, flat.history_index)?
+                } else {
+                    (flat.value, None)
+                }
+            }
+            None => (U256::ZERO, None),
+        };
+        let end = next_change.unwrap_or(snapshot.marker()?.number + 1);
+        Ok(SlotValueSpan { value, first: number, last: number.max(end - 1) })
     }
 
     /// Returns whether the account has a non-zero slot after block `number`, which must not be
@@ -255,10 +315,14 @@ impl StateShard {
         address: &B256,
         number: u64,
     ) -> Result<bool, StateReadError> {
-        let tx = self.env.begin_read()?;
-        let is_historical = self.needs_history(&tx, number)?;
-        let mut slots =
-            StorageSlotCursor::new(&tx, address.as_slice(), is_historical.then_some(number), None)?;
+        let snapshot = self.snapshot()?;
+        let is_historical = snapshot.needs_history(number)?;
+        let mut slots = StorageSlotCursor::new(
+            &snapshot,
+            address.as_slice(),
+            is_historical.then_some(number),
+            None,
+        )?;
         Ok(slots.next_slot(address)?.is_some())
     }
 
@@ -278,10 +342,10 @@ impl StateShard {
         enumerated_accounts: &[B256],
         visit: &mut dyn FnMut(StateChangeScanItem) -> bool,
     ) -> Result<(), StateReadError> {
-        let tx = self.env.begin_read()?;
-        self.needs_history(&tx, number)?;
-        let mut accounts = tx.cursor(ACCOUNTS)?;
-        let mut storage = tx.cursor(STORAGE)?;
+        let snapshot = self.snapshot()?;
+        snapshot.needs_history(number)?;
+        let mut accounts = snapshot.cursor(ACCOUNTS, None)?;
+        let mut storage = snapshot.cursor(STORAGE, None)?;
         for address in enumerated_accounts {
             let mut next = storage.seek(address.as_slice())?;
             while let Some((_, value)) = next.filter(|(key, _)| key.starts_with(address.as_slice()))
@@ -307,7 +371,7 @@ impl StateShard {
         };
         let mut seen = B256Set::default();
         let mut account: Option<(B256, Address)> = None;
-        visit_keys_changed_after(&tx, number, &mut |block, (hashed, slot)| {
+        visit_keys_changed_after(&snapshot.tx, number, &mut |block, (hashed, slot)| {
             let address = match account.filter(|(last, _)| *last == hashed) {
                 Some((_, address)) => address,
                 None => account.insert((hashed, address_of(&hashed)?)).1,
@@ -327,33 +391,31 @@ impl StateShard {
         Ok(())
     }
 
-    /// Returns whether the state after block `number` must be read from the history. Fails if it
-    /// has been pruned.
-    fn needs_history(&self, tx: &MdbxReadTx<'_>, number: u64) -> Result<bool, StateReadError> {
-        let (shard_block, oldest) = tx.memoize(|tx| {
-            let bytes = tx.get(SHARD_META, MARKER_KEY)?;
-            let bytes = bytes.ok_or_else(|| {
-                StorageError::corrupt(
-                    format!("state shard {}", self.index),
-                    "it has no record of which block it is at",
-                )
-            })?;
-            let marker = self.decode_marker(&bytes)?;
-            Ok((marker.number, marker.oldest_block))
-        })?;
-        if number < oldest {
-            return Err(StateReadError::Pruned { requested: number, oldest });
-        }
-        Ok(number < shard_block)
+    fn read_marker(
+        &self,
+        tx: &MdbxReadTx<'_>,
+    ) -> Result<Option<StateShardCheckpoint>, StorageError> {
+        let bytes = tx.get(SHARD_META, MARKER_KEY)?;
+        bytes.map(|bytes| self.decode_marker(&bytes)).transpose()
+    }
+
+    /// Returns whether the shard has a valid marker, and that marker announces a journal.
+    fn is_marked_as_journalled(&self) -> Result<bool, StorageError> {
+        let tx = self.env.begin_read()?;
+        let Some(bytes) = tx.get(SHARD_META, MARKER_KEY)? else { return Ok(false) };
+        self.decode_marker(&bytes)?;
+        Ok(bytes.starts_with(&JOURNALLED_FORMAT_VERSION.to_be_bytes()))
     }
 
     fn put_marker(
         &self,
         tx: &MdbxWriteTx<'_>,
         marker: StateShardCheckpoint,
+        has_journal: bool,
     ) -> Result<(), StorageError> {
+        let version = if has_journal { JOURNALLED_FORMAT_VERSION } else { FORMAT_VERSION };
         let mut bytes = Vec::with_capacity(MARKER_BYTES);
-        bytes.extend_from_slice(&FORMAT_VERSION.to_be_bytes());
+        bytes.extend_from_slice(&version.to_be_bytes());
         bytes.extend_from_slice(&[self.index as u8, self.shard_count as u8]);
         bytes.extend_from_slice(&marker.number.to_be_bytes());
         bytes.extend_from_slice(marker.hash.as_slice());
@@ -372,7 +434,7 @@ impl StateShard {
             )
         };
         let version = u32::from_be_bytes(bytes[..4].try_into().expect("the length was checked"));
-        if version != FORMAT_VERSION {
+        if ![FORMAT_VERSION, JOURNALLED_FORMAT_VERSION].contains(&version) {
             return Err(StorageError::UnsupportedVersion {
                 location: location(),
                 got: version,

@@ -135,11 +135,14 @@ impl Store {
         }
     }
 
-    /// Returns the name and the estimated bytes of each cache of blocks and of their index.
+    /// Returns the name and the estimated bytes of each cache of blocks and of their index, and of
+    /// the state's buffered rows.
     pub fn cache_sizes(&self) -> Vec<(&'static str, usize)> {
         let database = self.database();
         let mut sizes = database.chain.blocks.cache_sizes();
         sizes.push(("recent_blocks", database.recent_blocks.read().memory_bytes()));
+        let buffers = database.buffer_usage();
+        sizes.push(("state_rows", buffers.row_bytes + buffers.held_bytes));
         sizes
     }
 

@@ -3,7 +3,10 @@
 use crate::{
     SegmentSealPolicy, StorageError, Store, StoreOptions,
     datadir::{self, MDBX_DATA_FILE, disk_space},
-    mdbx::env::{MdbxEnv, MdbxReadTx},
+    mdbx::{
+        append::{TableFiller, filled_bytes_max},
+        env::{MdbxEnv, MdbxReadTx},
+    },
     tables::{ALL_SHARD_TABLES, CHAIN_TABLES, TableDefinition},
 };
 use blockraft_primitives::limits::LEADER_FREE_DISK_BYTES_MIN;
@@ -13,8 +16,9 @@ use std::path::Path;
 
 /// Name of the temporary subfolder into which an MDBX environment is copied.
 const COMPACTION_FOLDER_NAME: &str = "compact.tmp";
-/// Bytes that one MDBX transaction writes while a database is copied.
-const COPY_BATCH_BYTES: usize = 64 << 20;
+/// Bytes that one MDBX transaction writes while a database is copied. Their pages stay below the
+/// limit of dirty pages, so each is written once.
+const COPY_BATCH_BYTES: usize = 4 << 20;
 
 /// Disk usage of the chain and state before and after a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -26,9 +30,9 @@ pub struct CompactionReport {
     pub bytes_after: u64,
 }
 
-/// Compacts a data directory: moves all blocks into segment files, then replaces each MDBX
-/// environment of chain and state with a copy that has no free pages. It may be interrupted at any
-/// point. `progress` gets a line for each step.
+/// Compacts a data directory: moves all blocks into segment files and all buffered rows into their
+/// tables, then replaces each MDBX environment of chain and state with a copy that has no free
+/// pages. It may be interrupted at any point. `progress` gets a line for each step.
 ///
 /// # Errors
 /// [`StorageError::DataDirLocked`] while a node runs; [`StorageError::InsufficientSpace`] if a copy
@@ -62,6 +66,12 @@ pub fn compact_datadir(
             progress(&format!("{} of {head} blocks are in segments", sealed - 1));
         }
     }
+    if store.buffer_usage().journal_bytes > 0 {
+        progress("writing buffered state rows to their tables");
+    }
+    while store.buffer_usage().journal_bytes > 0 {
+        store.sweep_buffers()?;
+    }
     drop(store);
     for (path, tables) in &environments {
         progress(&format!("copying {}", path.display()));
@@ -77,7 +87,7 @@ pub fn compact_datadir(
     Ok(CompactionReport { bytes_before, bytes_after: size() })
 }
 
-/// Copies the tables of an MDBX environment in key order, which fills every page. Source and target
+/// Copies the tables of an MDBX environment in key order, which packs its pages. Source and target
 /// are closed when this returns.
 fn copy_environment(
     from: &Path,
@@ -99,7 +109,10 @@ pub(crate) fn total_table_bytes(
     read_tx: &MdbxReadTx<'_>,
     tables: &[TableDefinition],
 ) -> Result<u64, StorageError> {
-    tables.iter().map(|table| read_tx.table_size(*table).map(|size| size.bytes)).sum()
+    tables
+        .iter()
+        .map(|table| read_tx.table_size(*table).map(|size| filled_bytes_max(*table, size.bytes)))
+        .sum()
 }
 
 /// Writes tables to a new environment, durably. `check_cancelled` runs before each MDBX
@@ -111,21 +124,21 @@ pub(crate) fn copy_tables<E: From<StorageError>>(
     options: StoreOptions,
     check_cancelled: &dyn Fn() -> Result<(), E>,
 ) -> Result<(), E> {
-    let target = MdbxEnv::open(to, tables, SyncMode::Durable, options.map_bytes_max)?;
+    let target = MdbxEnv::open(to, tables, SyncMode::SafeNoSync, options.map_bytes_max)?;
     for &table in tables {
         let mut rows = read_tx.cursor(table)?;
         let mut next = rows.first()?;
         while next.is_some() {
             check_cancelled()?;
             let tx = target.begin_write()?;
-            let mut cursor = tx.cursor(table)?;
+            let mut copy = TableFiller::new(tx.cursor(table)?, table);
             let mut bytes = 0;
             while let Some((key, value)) = next.take_if(|_| bytes < COPY_BATCH_BYTES) {
-                cursor.append(&key, &value)?;
+                copy.append(&key, &value)?;
                 bytes += key.len() + value.len();
                 next = rows.next()?;
             }
-            drop(cursor);
+            copy.finish()?;
             tx.commit()?;
         }
     }

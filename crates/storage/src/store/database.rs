@@ -9,7 +9,7 @@ use crate::{
     state::{
         overlay::StateOverlay,
         shard::{
-            StateShard,
+            SlotValueSpan, StateShard,
             block_diffs::{BlockStateDiff, StateDiffDirection, read_block_diffs},
             hash_address, shard_index_of,
         },
@@ -63,13 +63,15 @@ pub(crate) struct GenerationDatabase {
     /// The number of state transfers and backups that are reading this database. No history is
     /// pruned unless it is zero.
     pub(crate) history_hold_count: AtomicU64,
+    /// The number of written batches that were large enough to be buffered.
+    pub(crate) large_batch_count: AtomicU64,
     /// The state of the chain that a fork continues.
     pub(crate) fork_base: OnceLock<ForkBaseReader>,
     /// The Raft log whose entries are applied to this database. No step is persisted before its
     /// entry is durable there.
     pub(crate) raft_log: OnceLock<RaftLog>,
     /// Locks the data directory against other processes while an MDBX environment is open.
-    _lock: Arc<DataDirLock>,
+    pub(super) dir_lock: Arc<DataDirLock>,
 }
 
 /// The state machine's head block and applied position, with the steps that are not yet persisted.
@@ -189,7 +191,7 @@ impl GenerationDatabase {
         let mut shards = Vec::with_capacity(count);
         let mut oldest = 0;
         for index in 0..count {
-            let (shard, shard_oldest) = open_shard(&generation, index, &meta, options)?;
+            let (shard, shard_oldest) = open_shard(&generation, index, &meta, options, &shards)?;
             oldest = oldest.max(shard_oldest);
             shards.push(shard);
         }
@@ -225,9 +227,10 @@ impl GenerationDatabase {
             unwind_tracker: ChainUnwindTracker::default(),
             head_values: HeadValueCache::default(),
             history_hold_count: AtomicU64::new(0),
+            large_batch_count: AtomicU64::new(0),
             fork_base: OnceLock::new(),
             raft_log: OnceLock::new(),
-            _lock: lock,
+            dir_lock: lock,
         })
     }
 
@@ -355,9 +358,9 @@ impl GenerationDatabase {
         address: &Address,
         slot: U256,
         number: u64,
-    ) -> Result<U256, StateReadError> {
+    ) -> Result<SlotValueSpan, StateReadError> {
         if let Some(value) = self.overlay.storage(address, &slot, number) {
-            return Ok(value);
+            return Ok(SlotValueSpan { value, first: number, last: number });
         }
         let hashed = crate::state::shard::hash_contract_address(address);
         self.shard_of_key(&hashed).slot_at(&hashed, &crate::state::shard::hash_slot(slot), number)
@@ -458,13 +461,14 @@ impl GenerationDatabase {
     }
 }
 
-/// Opens an existing shard and brings it to the chain's head. Also returns the oldest block whose
-/// state it has.
-pub(crate) fn open_shard(
+/// Opens an existing shard beside the `others`, and brings it to the chain's head. Also returns the
+/// oldest block whose state it has.
+pub(crate) fn open_shard<'a>(
     generation: &DatabaseGenerationPaths,
     index: usize,
     meta: &ChainMeta,
     options: StoreOptions,
+    others: impl IntoIterator<Item = &'a StateShard>,
 ) -> Result<(StateShard, u64), StorageError> {
     let folder = generation.shard_folder(index);
     let file = folder.join(MDBX_DATA_FILE);
@@ -476,7 +480,9 @@ pub(crate) fn open_shard(
     if let Some(problem) = describe_missing_or_empty(&file)? {
         return Err(damaged(problem.to_owned()));
     }
-    let opened = StateShard::open(&folder, index, meta.shards.into(), options).and_then(|shard| {
+    let others = others.into_iter().map(StateShard::buffer_usage).sum();
+    let opened = StateShard::open_beside(&folder, index, meta.shards.into(), options, others);
+    let opened = opened.and_then(|shard| {
         unwind_shard_to_head(&shard, index, meta.head).map(|oldest| (shard, oldest))
     });
     opened.map_err(|error| match error {

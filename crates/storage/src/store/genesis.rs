@@ -3,7 +3,10 @@
 use crate::{
     StorageError, StoreOptions,
     datadir::DatabaseGenerationPaths,
-    mdbx::codec::{encode_account, encode_slot, slot_key},
+    mdbx::{
+        append::TableFiller,
+        codec::{encode_account, encode_slot, slot_key},
+    },
     state::shard::{StateShard, StateShardCheckpoint, shard_index_of},
     tables::{ACCOUNTS, CODES, STORAGE, TableDefinition},
 };
@@ -109,13 +112,13 @@ impl TableAppender<'_> {
             && !self.ends.is_empty()
         {
             let tx = shard.env().begin_write()?;
-            let mut table = tx.cursor(self.table)?;
+            let mut table = TableFiller::new(tx.cursor(self.table)?, self.table);
             let mut start = 0;
             for &(key_end, end) in &self.ends {
                 table.append(&self.bytes[start..key_end], &self.bytes[key_end..end])?;
                 start = end;
             }
-            drop(table);
+            table.finish()?;
             tx.commit()?;
         }
         self.bytes.clear();

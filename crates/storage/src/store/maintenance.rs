@@ -155,15 +155,16 @@ impl MaintenanceStore {
         let head = chain.header(meta.head.0)?.filter(|header| header.hash() == meta.head.1);
         let head =
             head.ok_or_else(|| StorageError::unrepairable(place(), "the head block is missing"))?;
-        let shards = (0..usize::from(meta.shards))
-            .map(|index| {
-                let opened = open_shard(&generation, index, &meta, options);
-                opened.map(|(shard, _)| shard).map_err(|error| match error {
-                    StorageError::ShardDamaged { problem, .. } => problem,
-                    error => error.to_string(),
-                })
-            })
-            .collect::<Vec<_>>();
+        let mut shards: Vec<Result<StateShard, String>> = Vec::new();
+        for index in 0..usize::from(meta.shards) {
+            let opened = open_shard(&generation, index, &meta, options, shards.iter().flatten());
+            shards.push(match opened {
+                Ok((shard, _)) => Ok(shard),
+                Err(error) if error.is_out_of_space() => return Err(error),
+                Err(StorageError::ShardDamaged { problem, .. }) => Err(problem),
+                Err(error) => Err(error.to_string()),
+            });
+        }
         let rebuilt_shards = shards.iter().map(|_| None).collect();
         Ok(Self {
             dir,
@@ -474,7 +475,9 @@ impl MaintenanceStore {
                 ManagedDirEntry { path: built, layout: Some(datadir::DataFolderKind::MdbxEnv) };
             mounted_volumes::move_and_replace(&built, &self.generation.root)?;
             datadir::sync_dir(&self.generation.root)?;
-            let (opened, _) = open_shard(&self.generation, index, &self.meta, self.options)?;
+            let others = self.shards.iter().flatten();
+            let (opened, _) =
+                open_shard(&self.generation, index, &self.meta, self.options, others)?;
             self.shards[index] = Ok(opened);
         }
         self.discard_rebuilt_shards()

@@ -6,9 +6,10 @@
 //! In-memory data is released only after both writes.
 
 use crate::{
-    PersistReport, StateMachineUpdate, StorageError,
+    BufferUsage, PersistReport, StateMachineUpdate, StorageError,
     chain::ChainMeta,
-    state::shard::{StateShard, StateShardCheckpoint},
+    log::format_version::set_journal_fence,
+    state::shard::{StateShard, StateShardCheckpoint, SweepPlan},
     store::{
         database::GenerationDatabase,
         hashed_state_diffs::{HashedStateDiffs, ShardWriteBatch},
@@ -62,6 +63,30 @@ impl GenerationDatabase {
         self.write_steps(&self.next_persist_batch())
     }
 
+    /// Writes a bounded range of each shard's buffered rows to their tables. See
+    /// [`crate::Store::sweep_buffers`].
+    pub(crate) fn sweep_buffers(&self) -> Result<(), StorageError> {
+        let _writer = self.write_lock.lock();
+        for shard in self.shards.iter().filter(|shard| shard.buffer_usage().journal_bytes > 0) {
+            shard.sweep_buffers()?;
+            shard.env().sync()?;
+        }
+        self.update_journal_fence()
+    }
+
+    /// Makes the directory's format number say whether a shard has a journal.
+    pub(super) fn update_journal_fence(&self) -> Result<(), StorageError> {
+        self.set_journal_fence(self.buffer_usage().journal_bytes > 0)
+    }
+
+    fn set_journal_fence(&self, is_fenced: bool) -> Result<(), StorageError> {
+        set_journal_fence(&self.dir_lock.datadir().log_folder(), self.options, is_fenced)
+    }
+
+    pub(crate) fn buffer_usage(&self) -> BufferUsage {
+        self.shards.iter().map(StateShard::buffer_usage).sum()
+    }
+
     /// Blocks until the step's entry is durable in the log, so that the database on disk is never
     /// ahead of the log.
     pub(crate) fn wait_until_entry_durable(
@@ -102,7 +127,7 @@ impl GenerationDatabase {
         let development = steps.iter().rev().find_map(|step| step.dev_chain_state.as_deref());
         let meta = ChainMeta { head, applied: last.applied_position.clone(), ..durable };
 
-        let oldest = self.write_shards(&diffs, head, durable.head.0)?;
+        let oldest = self.write_shards(&diffs, key_count, head, durable.head.0)?;
         fail::fail_point!("persist-shards-synced", |_| Err(StorageError::Injected {
             point: "persist-shards-synced"
         }));
@@ -141,6 +166,7 @@ impl GenerationDatabase {
     fn write_shards(
         &self,
         diffs: &[(u64, &StateDiff)],
+        key_count: usize,
         head: (u64, alloy_primitives::B256),
         durable_head: u64,
     ) -> Result<u64, StorageError> {
@@ -160,10 +186,21 @@ impl GenerationDatabase {
         let hashed = HashedStateDiffs::new(diffs.to_vec());
         let work = hashed.split_by_shard(self.shards.len());
         let target = StateShardCheckpoint { number, hash, oldest_block };
+        let plan =
+            SweepPlan::for_batch(key_count, self.buffer_usage(), self.options.row_buffer_bytes);
+        if plan.is_large_batch {
+            self.large_batch_count.fetch_add(1, Ordering::Relaxed);
+            for shard in &self.shards {
+                if shard.may_begin_journal(plan)? {
+                    self.set_journal_fence(true)?;
+                    break;
+                }
+            }
+        }
 
         let shards_per_task = self.shards.len().div_ceil(CONCURRENT_SHARD_WRITES_MAX);
         let shards = self.shards.par_iter().zip(work).with_min_len(shards_per_task);
-        let written = shards.map(|(shard, work)| write_shard(shard, work, target));
+        let written = shards.map(|(shard, work)| write_shard(shard, work, target, plan));
         // Let every write finish, even if one fails.
         written.collect::<Vec<_>>().into_iter().collect::<Result<(), _>>()?;
         Ok(oldest_block)
@@ -189,17 +226,15 @@ fn write_shard(
     shard: &StateShard,
     mut work: ShardWriteBatch<'_>,
     target: StateShardCheckpoint,
+    plan: SweepPlan,
 ) -> Result<(), StorageError> {
     let marker = shard.marker()?;
     if marker.is_none_or(|marker| marker.number < target.number) {
         let oldest_block = marker
             .map_or(target.oldest_block, |marker| marker.oldest_block.max(target.oldest_block));
         work.sort();
-        shard.write_changes(
-            &work.changes,
-            &work.codes,
-            StateShardCheckpoint { oldest_block, ..target },
-        )?;
+        let target = StateShardCheckpoint { oldest_block, ..target };
+        shard.write_changes_by_plan(&work.changes, &work.codes, target, plan)?;
         fail::fail_point!("persist-shard-written", |_| Err(StorageError::Injected {
             point: "persist-shard-written"
         }));

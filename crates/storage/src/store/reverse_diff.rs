@@ -99,7 +99,8 @@ impl GenerationDatabase {
             let account = self.account(&address, number)?;
             let mut storage = Vec::with_capacity(slots.len());
             for slot in slots {
-                storage.push(SlotChange { slot, value: self.storage(&address, slot, number)? });
+                storage
+                    .push(SlotChange { slot, value: self.storage(&address, slot, number)?.value });
             }
             accounts.push(AccountDiff {
                 address,

@@ -58,12 +58,15 @@ impl StateView {
         })
     }
 
-    /// Returns the same view. If its block is the head, it shares the stored values that it reads
-    /// with other such views.
+    /// Returns the same view. It shares the stored values that it reads with other such views,
+    /// until the head changes.
     pub fn with_shared_reads(self) -> Self {
         let head = self.database.live_state.read().head.clone();
-        let is_head = head.number == self.block_number;
-        Self { cached_values: is_head.then(|| self.database.head_values.values_at(head)), ..self }
+        let is_visible = self.block_number <= head.number;
+        Self {
+            cached_values: is_visible.then(|| self.database.head_values.values_at(head)),
+            ..self
+        }
     }
 
     /// Returns the same view for applying the account edits of test RPC methods, which must see an
@@ -207,12 +210,14 @@ struct StoredStateReader<'a> {
 impl StateReader for StoredStateReader<'_> {
     fn account(&self, address: Address) -> Result<Option<Account>, StateReadError> {
         let load = || self.database.account(&address, self.number);
-        self.cache.map_or_else(load, |cache| cache.accounts.get_or_load(address, load))
+        self.cache.map_or_else(load, |cache| cache.account(address, self.number, load))
     }
 
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         let load = || self.database.storage(&address, slot, self.number);
-        self.cache.map_or_else(load, |cache| cache.slots.get_or_load((address, slot), load))
+        let span =
+            self.cache.map_or_else(load, |cache| cache.slot(address, slot, self.number, load));
+        Ok(span?.value)
     }
 
     fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {

@@ -28,8 +28,17 @@ use std::{collections::BTreeMap, path::Path, sync::Arc};
 pub const MAP_BYTES: usize = 1 << 30;
 pub const IDENTITY: NodeIdentity = NodeIdentity { cluster_id: B256::repeat_byte(0xc1), node_id: 7 };
 
+/// A limit at which the model's tables buffer their rows, and sweep them every few blocks.
+pub const ROW_BUFFER_BYTES: usize = 12 << 10;
+
+/// Returns options with which some rows are in the tables, and others only in their journals.
 pub fn options(state_history_blocks: u64) -> StoreOptions {
-    StoreOptions { state_history_blocks, map_bytes_max: MAP_BYTES, ..StoreOptions::default() }
+    StoreOptions {
+        state_history_blocks,
+        map_bytes_max: MAP_BYTES,
+        row_buffer_bytes: ROW_BUFFER_BYTES,
+        ..StoreOptions::default()
+    }
 }
 
 /// Builds a generation for `store` from the backup file or folder at `path`.

@@ -6,7 +6,7 @@
 use crate::common::{ModelChain, options, stage_backup_at};
 use blockraft_primitives::AppliedLogPosition;
 use blockraft_storage::{
-    RaftLogRecord, StorageError, Store, state_transfer::backup::save_backup_to_file,
+    RaftLogRecord, StorageError, Store, StoreOptions, state_transfer::backup::save_backup_to_file,
 };
 use blockraft_test_support::PowerLossDisk;
 use bytes::Bytes;
@@ -44,7 +44,12 @@ fn chain() -> ModelChain {
 fn run_node(datadir: &Path, snapshot: &Path) {
     let chain = chain();
     chain.init(datadir);
-    let store = Store::open_with_options(datadir, options(HISTORY)).unwrap();
+    // A node that is to crash at an even hit writes its rows directly, and any other buffers them.
+    let is_direct =
+        env::var(CRASH_HIT_VAR).is_ok_and(|hit| hit.ends_with(['0', '2', '4', '6', '8']));
+    let row_buffer_bytes = if is_direct { 1 << 30 } else { options(HISTORY).row_buffer_bytes };
+    let options = StoreOptions { row_buffer_bytes, ..options(HISTORY) };
+    let store = Store::open_with_options(datadir, options).unwrap();
     for number in store.head().number + 1..=BLOCKS {
         let log = store.raft_log();
         if log.bounds().unwrap().last.is_none_or(|last| last < number) {
@@ -222,6 +227,31 @@ fn store_recovers_from_power_cuts_without_a_reboot() {
     check_crash_recovery_on(Some(&disk), "persist-chain-written", &[1]);
     check_crash_recovery_on(Some(&disk), "download-state-written", &[2]);
     check_crash_recovery_on(Some(&disk), "install-switched", &[1]);
+}
+
+#[test]
+fn buffered_rows_survive_power_cuts_in_a_round_and_in_an_unwind() {
+    if run_if_child() {
+        return;
+    }
+    let Some(disk) = PowerLossDisk::mount() else { return };
+    let source_dir = TempDir::new().unwrap();
+    let snapshot = save_backup_of_other_node(&source_dir);
+    let chain = chain();
+    let dir = TempDir::new_in(disk.path()).unwrap();
+    // The second crash leaves the shards ahead of the chain, so the third interrupts their unwind.
+    for crash in [
+        ("persist-shard-written", 11),
+        ("persist-shards-synced", 1),
+        ("persist-shard-before-commit", 3),
+    ] {
+        assert!(!spawn_node(dir.path(), &snapshot, Some(crash)), "{crash:?}");
+        disk.cut_power_during_write_back(crash.1 as u64);
+    }
+    check_consistent(&chain, dir.path());
+    let store = Store::open_with_options(dir.path(), options(HISTORY)).unwrap();
+    assert_eq!(store.head().number, 8);
+    assert!(store.buffer_usage().row_bytes > 0);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests on a full file system: no data is lost, reads continue, and writes resume once there is
 //! space.
 
-use crate::common::{ModelChain, stage_backup_at};
+use crate::common::{ModelChain, ROW_BUFFER_BYTES, stage_backup_at};
 use blockraft_storage::{
     MaintenanceStore, RaftLogRecord, StorageError, Store, StoreOptions, disk_space,
     genesis_workspace, state_transfer::backup::save_backup_to_file,
@@ -14,6 +14,15 @@ use std::{fs, path::Path, process::Command};
 
 #[test]
 fn full_disk_loses_no_data_and_recovers_when_space_is_freed() {
+    check_recovery_from_a_full_disk(StoreOptions::default().row_buffer_bytes);
+}
+
+#[test]
+fn full_disk_loses_no_buffered_rows() {
+    check_recovery_from_a_full_disk(ROW_BUFFER_BYTES);
+}
+
+fn check_recovery_from_a_full_disk(row_buffer_bytes: usize) {
     let Some(disk) = SmallDisk::mount(192) else {
         return report_skipped_test(MOUNT_REQUIREMENT, None);
     };
@@ -23,6 +32,7 @@ fn full_disk_loses_no_data_and_recovers_when_space_is_freed() {
     let options = StoreOptions {
         state_history_blocks: u64::MAX,
         map_bytes_max: 1 << 28,
+        row_buffer_bytes,
         ..StoreOptions::default()
     };
     let store = Store::open_with_options(&datadir, options).unwrap();

@@ -11,6 +11,7 @@ mod edited_genesis;
 mod first_state;
 mod full_disk;
 mod generations;
+mod journal_format;
 mod local_data_reuse;
 mod log_durability;
 mod persist_retry;

@@ -174,6 +174,9 @@ fn pruned_history_leaves_no_tombstones() {
             store.apply(chain.extend_with(StateDiff::default()));
             store.persist().unwrap();
         }
+        while store.buffer_usage().journal_bytes > 0 {
+            store.sweep_buffers().unwrap();
+        }
         chain.check_flat_state(&store, 62);
         drop(store);
         let maintenance = MaintenanceStore::open(dir.path(), options(0)).unwrap();

@@ -4,14 +4,17 @@
 //! slots, and leads to the values after the block. The keys of many blocks are sorted before they
 //! are looked up, so that each page of the flat state is read once.
 
-use super::{StateShard, history::StateHistoryReader, history::missing_history_error};
+use super::{
+    StateShard, history::StateHistoryReader, history::missing_history_error,
+    snapshot::ShardSnapshot,
+};
 use crate::{
     PagePrefetcher, StorageError,
     mdbx::{
         codec::{
             decode_account, decode_previous_account, decode_previous_slot, decode_slot, slot_key,
         },
-        env::{MdbxReadTx, TableRecord},
+        env::TableRecord,
         prefetch::{self, PrefetchingCursor},
     },
     state::reverse_diff::{
@@ -81,7 +84,7 @@ pub(super) type FlatStateLookupResult<'a> = Result<Option<Cow<'a, [u8]>>, Storag
 /// Looks up each changed account or slot in the flat state tables, and passes it to `visit`. The
 /// order is that of the keys' prefixes, and then of `keys`.
 pub(super) fn join_with_flat_state(
-    tx: &MdbxReadTx<'_>,
+    snapshot: &ShardSnapshot<'_>,
     keys: &[ChangedStateKey],
     visit: &mut dyn FnMut(&ChangedStateKey, FlatStateLookupResult<'_>) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
@@ -95,8 +98,8 @@ pub(super) fn join_with_flat_state(
     };
     let mut order: Vec<u128> = keys.iter().zip(0..).map(sort_key).collect();
     order.sort_unstable();
-    let mut accounts = tx.cursor(ACCOUNTS)?;
-    let mut storage = tx.cursor(STORAGE)?;
+    let mut accounts = snapshot.cursor(ACCOUNTS, None)?;
+    let mut storage = snapshot.cursor(STORAGE, None)?;
     for order in order.chunks(PREFETCHED_KEYS_MAX) {
         let keys: Vec<ChangedStateKey> =
             order.iter().map(|entry| keys[*entry as u32 as usize]).collect();
@@ -104,7 +107,7 @@ pub(super) fn join_with_flat_state(
             for (table, is_slot) in [(ACCOUNTS, false), (STORAGE, true)] {
                 let keys = keys.iter().filter(|key| key.is_slot == is_slot);
                 let keys: Vec<&[u8]> = keys.map(ChangedStateKey::flat_key).collect();
-                prefetch::prefetch_keys(tx, table, &keys, 0);
+                prefetch::prefetch_keys(&snapshot.tx, table, &keys, 0);
             }
         }
         for key in &keys {
@@ -125,11 +128,11 @@ pub(crate) fn read_block_diffs(
     prefetcher: Option<&PagePrefetcher>,
 ) -> Result<Vec<BlockStateDiff>, StateReadError> {
     let first = *blocks.start();
-    let txs = shards.iter().map(|shard| shard.env.begin_read()).collect::<Result<Vec<_>, _>>()?;
+    let snapshots = shards.iter().map(StateShard::snapshot).collect::<Result<Vec<_>, _>>()?;
     let mut readers = Vec::new();
-    for (shard, tx) in shards.iter().zip(&txs) {
-        shard.needs_history(tx, first - 1)?;
-        let mut chunks = PrefetchingCursor::new(tx, REVERSE_DIFFS, prefetcher)?;
+    for snapshot in &snapshots {
+        snapshot.needs_history(first - 1)?;
+        let mut chunks = PrefetchingCursor::new(&snapshot.tx, REVERSE_DIFFS, prefetcher)?;
         let next = chunks.seek(&first.to_be_bytes())?;
         readers.push(ShardDiffReader { chunks, next, keys: Vec::new() });
     }
@@ -143,9 +146,9 @@ pub(crate) fn read_block_diffs(
             break;
         }
     }
-    for (tx, ShardDiffReader { keys, .. }) in txs.iter().zip(readers) {
-        let mut history = StateHistoryReader::new(tx, first)?;
-        join_with_flat_state(tx, &keys, &mut |key, flat| {
+    for (snapshot, ShardDiffReader { keys, .. }) in snapshots.iter().zip(readers) {
+        let mut history = StateHistoryReader::new(&snapshot.tx, first)?;
+        join_with_flat_state(snapshot, &keys, &mut |key, flat| {
             let flat = flat?.ok_or_else(|| missing_history_error(key.block, &key.key().0))?;
             history.set_block(key.block);
             let after = (direction == StateDiffDirection::Forward).then_some(&mut history);

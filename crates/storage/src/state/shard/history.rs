@@ -1,5 +1,6 @@
 //! State history: reading the values of earlier blocks, unwinding, and pruning.
 
+use super::flat_tables::{FlatTableWriter, FlatTables};
 use crate::{
     StorageError,
     mdbx::{
@@ -7,7 +8,7 @@ use crate::{
             decode_account, decode_previous_account, decode_previous_slot, decode_slot,
             encode_account, encode_slot, slot_key,
         },
-        env::{MdbxReadTx, MdbxWriteTx, TableCursor},
+        env::{MdbxReadTx, MdbxWriteTx},
     },
     state::{
         history_index::{HistoryIndex, descend_history_index, first_change_after},
@@ -16,11 +17,10 @@ use crate::{
             block_number_of_key,
         },
     },
-    tables::{ACCOUNTS, REMOVED_KEYS, REVERSE_DIFFS, STORAGE},
+    tables::{REMOVED_KEYS, REVERSE_DIFFS},
 };
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::Account;
-use signet_libmdbx::Rw;
 
 /// Reads accounts and slots as of earlier blocks, within one MDBX read transaction.
 pub(super) struct StateHistoryReader<'tx> {
@@ -42,7 +42,8 @@ impl<'tx> StateHistoryReader<'tx> {
         current: Option<Account>,
         history_index: &[u8],
     ) -> Result<Option<Account>, StorageError> {
-        self.read(&(*hashed, None), current, history_index, decode_previous_account)
+        let change = self.next_change(&(*hashed, None), history_index)?;
+        change.map_or(Ok(current), |(_, value)| decode_previous_account(value))
     }
 
     /// Returns the earlier value of a slot, like [`Self::account`] for an account.
@@ -53,17 +54,21 @@ impl<'tx> StateHistoryReader<'tx> {
         current: U256,
         history_index: &[u8],
     ) -> Result<U256, StorageError> {
-        self.read(&(*account, Some(*slot)), current, history_index, decode_previous_slot)
+        Ok(self.slot_until_change(account, slot, current, history_index)?.0)
     }
 
-    fn read<T>(
+    /// Like [`Self::slot`], and also returns the block of the slot's next change.
+    pub(super) fn slot_until_change(
         &mut self,
-        key: &HashedStateKey,
-        current: T,
+        account: &B256,
+        slot: &B256,
+        current: U256,
         history_index: &[u8],
-        decode: impl Fn(&[u8]) -> Result<T, StorageError>,
-    ) -> Result<T, StorageError> {
-        self.next_change(key, history_index)?.map_or(Ok(current), |(_, value)| decode(value))
+    ) -> Result<(U256, Option<u64>), StorageError> {
+        match self.next_change(&(*account, Some(*slot)), history_index)? {
+            Some((block, value)) => Ok((decode_previous_slot(value)?, Some(block))),
+            None => Ok((current, None)),
+        }
     }
 
     /// Returns the block of a key's first change after the reader's block, and the key's value
@@ -94,13 +99,12 @@ impl<'tx> StateHistoryReader<'tx> {
 /// Unwinds the blocks above `to`, which must not be below `oldest`.
 pub(super) fn unwind_state(
     tx: &MdbxWriteTx<'_>,
+    tables: &mut FlatTables<'_>,
     head: u64,
     to: u64,
     oldest: u64,
 ) -> Result<(), StorageError> {
     let mut diffs = tx.cursor(REVERSE_DIFFS)?;
-    let mut accounts = tx.cursor(ACCOUNTS)?;
-    let mut storage = tx.cursor(STORAGE)?;
     for number in (to + 1..=head).rev() {
         while let Some((key, chunk)) = diffs.seek(&number.to_be_bytes())? {
             if block_number_of_key(&key)? != number {
@@ -109,8 +113,8 @@ pub(super) fn unwind_state(
             let mut records = ReverseDiffChunkReader::new_verified(number, &chunk)?;
             while let Some(previous) = records.next()? {
                 match previous.key {
-                    (_, None) => unwind_account(&mut accounts, number, &previous, oldest)?,
-                    (_, Some(_)) => unwind_slot(&mut storage, number, &previous, oldest)?,
+                    (_, None) => unwind_account(&mut tables.accounts, number, &previous, oldest)?,
+                    (_, Some(_)) => unwind_slot(&mut tables.storage, number, &previous, oldest)?,
                 }
             }
             diffs.delete(&key)?;
@@ -124,7 +128,7 @@ pub(super) fn unwind_state(
 }
 
 fn unwind_account(
-    table: &mut TableCursor<'_, Rw>,
+    table: &mut FlatTableWriter<'_>,
     number: u64,
     previous: &ReverseDiffRecord<'_>,
     oldest: u64,
@@ -136,16 +140,16 @@ fn unwind_account(
     let history_index = history_index_before(flat.history_index, number, previous, oldest)?;
     let account = decode_previous_account(previous.value)?;
     if account.is_none() && history_index.last_change().is_none() {
-        return table.delete_current();
+        return table.replace(hashed.as_slice(), None);
     }
     let mut value = Vec::new();
     encode_account(&flat.preimage, account.as_ref(), &mut value);
     history_index.encode_into(&mut value);
-    table.put_current(hashed.as_slice(), &value)
+    table.replace(hashed.as_slice(), Some(&value))
 }
 
 fn unwind_slot(
-    table: &mut TableCursor<'_, Rw>,
+    table: &mut FlatTableWriter<'_>,
     number: u64,
     previous: &ReverseDiffRecord<'_>,
     oldest: u64,
@@ -157,12 +161,12 @@ fn unwind_slot(
     let history_index = history_index_before(flat.history_index, number, previous, oldest)?;
     let previous_value = decode_previous_slot(previous.value)?;
     if previous_value.is_zero() && history_index.last_change().is_none() {
-        return table.delete_current();
+        return table.replace(&key, None);
     }
     let mut value = Vec::new();
     encode_slot(flat.preimage, previous_value, &mut value);
     history_index.encode_into(&mut value);
-    table.put_current(&key, &value)
+    table.replace(&key, Some(&value))
 }
 
 fn history_index_before(
@@ -187,7 +191,11 @@ pub(super) fn missing_history_error(number: u64, hashed: &B256) -> StorageError 
 }
 
 /// Prunes the history of the blocks up to `to`, and the tombstones that only this history needed.
-pub(super) fn prune_history(tx: &MdbxWriteTx<'_>, to: u64) -> Result<(), StorageError> {
+pub(super) fn prune_history(
+    tx: &MdbxWriteTx<'_>,
+    tables: &mut FlatTables<'_>,
+    to: u64,
+) -> Result<(), StorageError> {
     let mut diffs = tx.cursor(REVERSE_DIFFS)?;
     while let Some((key, _)) = diffs.first()? {
         if block_number_of_key(&key)? > to {
@@ -196,8 +204,6 @@ pub(super) fn prune_history(tx: &MdbxWriteTx<'_>, to: u64) -> Result<(), Storage
         diffs.delete_current()?;
     }
     let mut removals = tx.cursor(REMOVED_KEYS)?;
-    let mut accounts = tx.cursor(ACCOUNTS)?;
-    let mut storage = tx.cursor(STORAGE)?;
     while let Some((key, _)) = removals.first()? {
         let number = block_number_of_key(&key)?;
         if number > to {
@@ -205,11 +211,11 @@ pub(super) fn prune_history(tx: &MdbxWriteTx<'_>, to: u64) -> Result<(), Storage
         }
         let key = &key[8..];
         if key.len() == 32 {
-            drop_tombstone(&mut accounts, key, number, |bytes| {
+            drop_tombstone(&mut tables.accounts, key, number, |bytes| {
                 decode_account(bytes).map(|flat| (flat.value.is_none(), flat.history_index))
             })?;
         } else {
-            drop_tombstone(&mut storage, key, number, |bytes| {
+            drop_tombstone(&mut tables.storage, key, number, |bytes| {
                 decode_slot(bytes).map(|flat| (flat.value.is_zero(), flat.history_index))
             })?;
         }
@@ -220,7 +226,7 @@ pub(super) fn prune_history(tx: &MdbxWriteTx<'_>, to: u64) -> Result<(), Storage
 
 /// Deletes an account or slot record if it is a tombstone and has not changed after block `number`.
 fn drop_tombstone(
-    table: &mut TableCursor<'_, Rw>,
+    table: &mut FlatTableWriter<'_>,
     key: &[u8],
     number: u64,
     decode: impl Fn(&[u8]) -> Result<(bool, &[u8]), StorageError>,
@@ -229,7 +235,7 @@ fn drop_tombstone(
     let (is_tombstone, history_index) = decode(&bytes)?;
     // A tombstone with a later change is still needed by the remaining history.
     if is_tombstone && first_change_after(history_index, number)?.is_none() {
-        table.delete_current()?;
+        table.replace(key, None)?;
     }
     Ok(())
 }

@@ -8,13 +8,13 @@ use super::{
     DAMAGE_REPORT_COUNT_MAX, StateShard,
     block_diffs::{ChangedStateKey, FlatStateLookupResult, join_with_flat_state},
     history::StateHistoryReader,
+    snapshot::ShardSnapshot,
 };
 use crate::{
     DataCorruptionReport, PagePrefetcher, StorageError,
     mdbx::{
         codec::{decode_account, decode_slot},
-        env::{MdbxReadTx, TableCursor},
-        prefetch::PrefetchingCursor,
+        env::TableCursor,
     },
     state::{
         history_index::{HistoryIndex, first_change_after},
@@ -37,29 +37,29 @@ pub(super) fn scan_history(
     shard: &StateShard,
     damage: &mut Vec<DataCorruptionReport>,
 ) -> Result<(), StorageError> {
-    let tx = shard.env.begin_read()?;
+    let snapshot = shard.snapshot()?;
     let (oldest_block, head) =
         shard.marker()?.map_or((0, 0), |marker| (marker.oldest_block, marker.number));
     let mut scan = HistoryIntegrityScan {
-        tx: &tx,
+        snapshot: &snapshot,
         shard: shard.index,
         oldest_block,
         head,
-        chunks: tx.cursor(REVERSE_DIFFS)?,
-        history: StateHistoryReader::new(&tx, head)?,
+        chunks: snapshot.tx.cursor(REVERSE_DIFFS)?,
+        history: StateHistoryReader::new(&snapshot.tx, head)?,
         history_index: HistoryIndex::default(),
         batch: Vec::new(),
         previous: None,
         last_change_count: 0,
         damage,
     };
-    for_each_record(&tx, REVERSE_DIFFS, &mut |key, chunk| {
+    for_each_record(&snapshot, REVERSE_DIFFS, &mut |key, chunk| {
         scan.check_chunk(key, chunk);
         if scan.batch.len() < JOIN_BATCH_KEY_COUNT { Ok(()) } else { scan.check_batch() }
     })?;
     scan.check_batch()?;
     scan.check_flat_records()?;
-    for_each_record(&tx, REMOVED_KEYS, &mut |key, _| {
+    for_each_record(&snapshot, REMOVED_KEYS, &mut |key, _| {
         let block = block_number_of_key(key)?;
         if block <= oldest_block || block > head {
             scan.report_damage(REMOVED_KEYS, block, &key[8..], OUTSIDE_HISTORY_PROBLEM);
@@ -73,12 +73,12 @@ type TableRecordVisitor<'f> = dyn FnMut(&[u8], &[u8]) -> Result<(), StorageError
 
 /// Visits all records of a table, with read-ahead.
 fn for_each_record(
-    tx: &MdbxReadTx<'_>,
+    snapshot: &ShardSnapshot<'_>,
     table: TableDefinition,
     visit: &mut TableRecordVisitor<'_>,
 ) -> Result<(), StorageError> {
     let prefetcher = PagePrefetcher::for_bulk_scan();
-    let mut records = PrefetchingCursor::new(tx, table, Some(&prefetcher))?;
+    let mut records = snapshot.cursor(table, Some(&prefetcher))?;
     let mut next = records.first()?;
     while let Some((key, value)) = next {
         visit(&key, &value)?;
@@ -89,7 +89,7 @@ fn for_each_record(
 
 /// The state of an integrity check of one shard's history.
 struct HistoryIntegrityScan<'a, 'tx> {
-    tx: &'tx MdbxReadTx<'tx>,
+    snapshot: &'tx ShardSnapshot<'tx>,
     shard: usize,
     /// The oldest block whose state can be read.
     oldest_block: u64,
@@ -156,7 +156,7 @@ impl HistoryIntegrityScan<'_, '_> {
 
     fn check_batch(&mut self) -> Result<(), StorageError> {
         let batch = std::mem::take(&mut self.batch);
-        join_with_flat_state(self.tx, &batch, &mut |key, flat| {
+        join_with_flat_state(self.snapshot, &batch, &mut |key, flat| {
             let problem = match self.check_change(key, flat) {
                 Ok(None) => return Ok(()),
                 Ok(Some(problem)) => problem.to_owned(),
@@ -193,7 +193,7 @@ impl HistoryIntegrityScan<'_, '_> {
     fn check_flat_records(&mut self) -> Result<(), StorageError> {
         let mut changed_count = 0;
         for table in [ACCOUNTS, STORAGE] {
-            for_each_record(self.tx, table, &mut |key, value| {
+            for_each_record(self.snapshot, table, &mut |key, value| {
                 match self.last_change(key, value) {
                     Ok(block) => changed_count += u64::from(block.is_some()),
                     Err(problem) => {
@@ -209,7 +209,7 @@ impl HistoryIntegrityScan<'_, '_> {
             return Ok(());
         }
         [ACCOUNTS, STORAGE].into_iter().try_for_each(|table| {
-            for_each_record(self.tx, table, &mut |key, value| {
+            for_each_record(self.snapshot, table, &mut |key, value| {
                 let Ok(Some(block)) = self.last_change(key, value) else { return Ok(()) };
                 let (account, slot) = key.split_at(32);
                 let slot = (!slot.is_empty()).then(|| B256::from_slice(slot));

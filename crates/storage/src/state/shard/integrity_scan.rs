@@ -1,13 +1,16 @@
 //! Integrity checks of a state shard: every record against its key, the history indexes against
 //! the reverse diffs, and one shard against another.
 
-use super::{DAMAGE_REPORT_COUNT_MAX, StateShard, history_scan::scan_history};
+use super::{
+    DAMAGE_REPORT_COUNT_MAX, StateShard,
+    history_scan::scan_history,
+    snapshot::{MergingCursor, ShardSnapshot},
+};
 use crate::{
     DataCorruptionReport, PagePrefetcher, StorageError,
     mdbx::{
         codec::{decode_account, decode_slot},
-        env::{MdbxReadTx, TableRecord},
-        prefetch::PrefetchingCursor,
+        env::TableRecord,
     },
     tables::{ACCOUNTS, CODES, REVERSE_DIFFS, STORAGE, TableDefinition},
 };
@@ -81,11 +84,11 @@ impl StateShard {
         damage: &mut Vec<DataCorruptionReport>,
         scanned: &mut StateRecordCounts,
     ) -> Result<(), StorageError> {
-        let tx = self.env.begin_read()?;
+        let snapshot = self.snapshot()?;
         let mut accounts =
-            PartitionIntegrityCursor::new(&tx, ACCOUNTS, self.index, partition, prefetcher)?;
+            PartitionIntegrityCursor::new(&snapshot, ACCOUNTS, self.index, partition, prefetcher)?;
         let mut slots =
-            PartitionIntegrityCursor::new(&tx, STORAGE, self.index, partition, prefetcher)?;
+            PartitionIntegrityCursor::new(&snapshot, STORAGE, self.index, partition, prefetcher)?;
         let mut slot = slots.next(damage)?.map(|record| self.verify_slot_record(&record, damage));
         while let Some(record) = accounts.next(damage)? {
             let account = self.verify_account_record(&record, damage);
@@ -214,13 +217,11 @@ impl StateShard {
         seen: usize,
         damage: &mut Vec<DataCorruptionReport>,
     ) {
-        match self.env.begin_read().and_then(|tx| tx.table_size(table)) {
-            Ok(size) if size.entries == seen as u64 => {}
-            Ok(size) => {
-                let problem = format!(
-                    "{seen} records were found, but the table's metadata counts {}",
-                    size.entries
-                );
+        match self.snapshot().and_then(|snapshot| snapshot.record_count(table)) {
+            Ok(count) if count == seen as u64 => {}
+            Ok(count) => {
+                let problem =
+                    format!("{seen} records were found, but the table's metadata counts {count}");
                 damage.push(DataCorruptionReport::in_table(self.index, table.name, problem));
             }
             Err(error) => {
@@ -230,9 +231,9 @@ impl StateShard {
     }
 
     fn scan_codes(&self, damage: &mut Vec<DataCorruptionReport>) -> Result<(), StorageError> {
-        let tx = self.env.begin_read()?;
+        let snapshot = self.snapshot()?;
         let prefetcher = PagePrefetcher::for_bulk_scan();
-        let mut codes = PrefetchingCursor::new(&tx, CODES, Some(&prefetcher))?;
+        let mut codes = snapshot.cursor(CODES, Some(&prefetcher))?;
         let mut next = codes.first()?;
         while let Some((key, code)) = next {
             if keccak256(&code)[..] != key[..] {
@@ -261,12 +262,12 @@ impl StateShard {
         table: TableDefinition,
         damage: &mut Vec<DataCorruptionReport>,
     ) -> Result<(), StorageError> {
-        let tx = self.env.begin_read()?;
-        let reference_tx = reference.env.begin_read()?;
+        let snapshot = self.snapshot()?;
+        let reference_snapshot = reference.snapshot()?;
         let prefetcher = PagePrefetcher::for_bulk_scan();
-        let mut records = TombstoneSkippingCursor::new(&tx, table, &prefetcher)?;
+        let mut records = TombstoneSkippingCursor::new(&snapshot, table, &prefetcher)?;
         let mut reference_records =
-            TombstoneSkippingCursor::new(&reference_tx, table, &prefetcher)?;
+            TombstoneSkippingCursor::new(&reference_snapshot, table, &prefetcher)?;
         let mut got = records.next()?;
         let mut expected = reference_records.next()?;
         while damage.len() < DAMAGE_REPORT_COUNT_MAX {
@@ -319,22 +320,18 @@ type OwnedTableRecord = (Vec<u8>, Vec<u8>);
 
 /// A cursor over a state table that skips tombstones and strips history indexes.
 struct TombstoneSkippingCursor<'tx> {
-    cursor: PrefetchingCursor<'tx>,
+    cursor: MergingCursor<'tx>,
     table: TableDefinition,
     is_started: bool,
 }
 
 impl<'tx> TombstoneSkippingCursor<'tx> {
     fn new(
-        tx: &'tx MdbxReadTx<'_>,
+        snapshot: &'tx ShardSnapshot<'_>,
         table: TableDefinition,
         prefetcher: &'tx PagePrefetcher,
     ) -> Result<Self, StorageError> {
-        Ok(Self {
-            cursor: PrefetchingCursor::new(tx, table, Some(prefetcher))?,
-            table,
-            is_started: false,
-        })
+        Ok(Self { cursor: snapshot.cursor(table, Some(prefetcher))?, table, is_started: false })
     }
 
     fn next(&mut self) -> Result<Option<OwnedTableRecord>, StorageError> {
@@ -370,7 +367,7 @@ type RecordWithPreimageHash<'tx> = (TableRecord<'tx>, B256);
 /// A cursor over one partition of a table. It reports keys that are out of order as damage, and
 /// skips them.
 struct PartitionIntegrityCursor<'tx> {
-    cursor: PrefetchingCursor<'tx>,
+    cursor: MergingCursor<'tx>,
     table: TableDefinition,
     shard: usize,
     partition: u8,
@@ -382,13 +379,13 @@ struct PartitionIntegrityCursor<'tx> {
 
 impl<'tx> PartitionIntegrityCursor<'tx> {
     fn new(
-        tx: &'tx MdbxReadTx<'_>,
+        snapshot: &'tx ShardSnapshot<'_>,
         table: TableDefinition,
         shard: usize,
         partition: u8,
         prefetcher: &'tx PagePrefetcher,
     ) -> Result<Self, StorageError> {
-        let mut cursor = PrefetchingCursor::new(tx, table, Some(prefetcher))?;
+        let mut cursor = snapshot.cursor(table, Some(prefetcher))?;
         let next = cursor.seek(&[partition])?;
         Ok(Self { cursor, table, shard, partition, next, last_key: None, hashed_batch: Vec::new() })
     }

@@ -1,12 +1,16 @@
 //! Range reads of a shard's accounts and storage slots, at the latest or an earlier block.
 
-use super::{StateShard, history::StateHistoryReader, parse_hashed_key};
+use super::{
+    StateShard,
+    history::StateHistoryReader,
+    parse_hashed_key,
+    snapshot::{MergingCursor, ShardSnapshot},
+};
 use crate::{
     AccountWithPreimage, PagePrefetcher, SlotWithPreimage, StorageError,
     mdbx::{
         codec::{decode_account, decode_slot, slot_key},
-        env::{MdbxReadTx, TableRecord},
-        prefetch::PrefetchingCursor,
+        env::TableRecord,
     },
     tables::{ACCOUNTS, CODES, REVERSE_DIFFS, STORAGE},
 };
@@ -17,7 +21,7 @@ use blockraft_primitives::{
 
 /// A cursor over non-zero storage slots, in the order of their hashed keys.
 pub(super) struct StorageSlotCursor<'tx> {
-    cursor: PrefetchingCursor<'tx>,
+    cursor: MergingCursor<'tx>,
     history: Option<StateHistoryReader<'tx>>,
     /// The next record, which may be a tombstone.
     next: Option<TableRecord<'tx>>,
@@ -27,15 +31,16 @@ impl<'tx> StorageSlotCursor<'tx> {
     /// Creates a cursor at the first slot at or after `from`. With `historical_block`, it returns
     /// the values after that block.
     pub(super) fn new(
-        tx: &'tx MdbxReadTx<'_>,
+        snapshot: &'tx ShardSnapshot<'_>,
         from: &[u8],
         historical_block: Option<u64>,
         prefetcher: Option<&'tx PagePrefetcher>,
     ) -> Result<Self, StorageError> {
-        let mut cursor = PrefetchingCursor::new(tx, STORAGE, prefetcher)?;
+        let mut cursor = snapshot.cursor(STORAGE, prefetcher)?;
         let next = cursor.seek(from)?;
-        let history =
-            historical_block.map(|number| StateHistoryReader::new(tx, number)).transpose()?;
+        let history = historical_block
+            .map(|number| StateHistoryReader::new(&snapshot.tx, number))
+            .transpose()?;
         Ok(Self { cursor, history, next })
     }
 
@@ -100,10 +105,10 @@ impl StateShard {
         number: u64,
         count_max: usize,
     ) -> Result<Vec<SlotWithPreimage>, StateReadError> {
-        let tx = self.env.begin_read()?;
-        let is_historical = self.needs_history(&tx, number)?;
+        let snapshot = self.snapshot()?;
+        let is_historical = snapshot.needs_history(number)?;
         let mut walk = StorageSlotCursor::new(
-            &tx,
+            &snapshot,
             &slot_key(account, from),
             is_historical.then_some(number),
             None,
@@ -125,11 +130,12 @@ impl StateShard {
         count_max: usize,
         found: &mut Vec<AccountWithPreimage>,
     ) -> Result<(), StateReadError> {
-        let tx = self.env.begin_read()?;
-        let historical_block = self.needs_history(&tx, number)?.then_some(number);
-        let mut history =
-            historical_block.map(|number| StateHistoryReader::new(&tx, number)).transpose()?;
-        let mut accounts = tx.cursor(ACCOUNTS)?;
+        let snapshot = self.snapshot()?;
+        let historical_block = snapshot.needs_history(number)?.then_some(number);
+        let mut history = historical_block
+            .map(|number| StateHistoryReader::new(&snapshot.tx, number))
+            .transpose()?;
+        let mut accounts = snapshot.cursor(ACCOUNTS, None)?;
         let mut next = accounts.seek(from.as_slice())?;
         while let Some((key, value)) = next.filter(|_| found.len() < count_max) {
             let hash = parse_hashed_key(&key, "accounts")?;
@@ -160,19 +166,19 @@ impl StateShard {
         found: &mut Vec<AccountDiff>,
     ) -> Result<Option<(B256, B256)>, StateReadError> {
         let (from, from_slot) = start;
-        let tx = self.env.begin_read()?;
-        let historical_block = self.needs_history(&tx, number)?.then_some(number);
+        let snapshot = self.snapshot()?;
+        let historical_block = snapshot.needs_history(number)?.then_some(number);
         if historical_block.is_some() {
-            prefetcher.prefetch_from(&tx, REVERSE_DIFFS, &(number + 1).to_be_bytes());
+            prefetcher.prefetch_from(&snapshot.tx, REVERSE_DIFFS, &(number + 1).to_be_bytes());
         }
-        let mut history = StateHistoryReader::new(&tx, number)?;
+        let mut history = StateHistoryReader::new(&snapshot.tx, number)?;
         let mut slots = StorageSlotCursor::new(
-            &tx,
+            &snapshot,
             &slot_key(&from, &from_slot),
             historical_block,
             Some(prefetcher),
         )?;
-        let mut accounts = PrefetchingCursor::new(&tx, ACCOUNTS, Some(prefetcher))?;
+        let mut accounts = snapshot.cursor(ACCOUNTS, Some(prefetcher))?;
         let mut next = accounts.seek(from.as_slice())?;
         while let Some((key, value)) = next {
             next = accounts.next()?;
@@ -218,12 +224,14 @@ impl StateShard {
         prefetcher: Option<&PagePrefetcher>,
         visit: &mut dyn FnMut(B256, Account, bool) -> bool,
     ) -> Result<(), StateReadError> {
-        let tx = self.env.begin_read()?;
-        let historical_block = self.needs_history(&tx, number)?.then_some(number);
-        let mut history =
-            historical_block.map(|number| StateHistoryReader::new(&tx, number)).transpose()?;
-        let mut slots = StorageSlotCursor::new(&tx, from.as_slice(), historical_block, prefetcher)?;
-        let mut accounts = PrefetchingCursor::new(&tx, ACCOUNTS, prefetcher)?;
+        let snapshot = self.snapshot()?;
+        let historical_block = snapshot.needs_history(number)?.then_some(number);
+        let mut history = historical_block
+            .map(|number| StateHistoryReader::new(&snapshot.tx, number))
+            .transpose()?;
+        let mut slots =
+            StorageSlotCursor::new(&snapshot, from.as_slice(), historical_block, prefetcher)?;
+        let mut accounts = snapshot.cursor(ACCOUNTS, prefetcher)?;
         let mut next = accounts.seek(from.as_slice())?;
         while let Some((key, value)) = next.filter(|(key, _)| key[..] <= to[..]) {
             let hash = parse_hashed_key(&key, "accounts")?;
@@ -253,10 +261,14 @@ impl StateShard {
         prefetcher: Option<&PagePrefetcher>,
         visit: &mut dyn FnMut(B256, U256) -> bool,
     ) -> Result<(), StateReadError> {
-        let tx = self.env.begin_read()?;
-        let historical_block = self.needs_history(&tx, number)?.then_some(number);
-        let mut slots =
-            StorageSlotCursor::new(&tx, &slot_key(account, from), historical_block, prefetcher)?;
+        let snapshot = self.snapshot()?;
+        let historical_block = snapshot.needs_history(number)?.then_some(number);
+        let mut slots = StorageSlotCursor::new(
+            &snapshot,
+            &slot_key(account, from),
+            historical_block,
+            prefetcher,
+        )?;
         while let Some(slot) = slots.next_slot_up_to(account, to)?
             && visit(slot.hash, slot.value)
         {}
@@ -265,9 +277,9 @@ impl StateShard {
 
     /// Adds all of the shard's accounts, slots and codes to `state`.
     pub(crate) fn dump_state(&self, state: &mut MemoryState) -> Result<(), StorageError> {
-        let tx = self.env.begin_read()?;
+        let snapshot = self.snapshot()?;
         let mut addresses = B256Map::default();
-        let mut table = tx.cursor(ACCOUNTS)?;
+        let mut table = snapshot.cursor(ACCOUNTS, None)?;
         let mut next = table.first()?;
         while let Some((key, value)) = next {
             let flat = decode_account(&value)?;
@@ -277,7 +289,7 @@ impl StateShard {
             }
             next = table.next()?;
         }
-        let mut table = tx.cursor(STORAGE)?;
+        let mut table = snapshot.cursor(STORAGE, None)?;
         let mut next = table.first()?;
         while let Some((key, value)) = next {
             let flat = decode_slot(&value)?;
@@ -287,7 +299,7 @@ impl StateShard {
             }
             next = table.next()?;
         }
-        let mut table = tx.cursor(CODES)?;
+        let mut table = snapshot.cursor(CODES, None)?;
         let mut next = table.first()?;
         while let Some((key, code)) = next {
             state.codes.insert(parse_hashed_key(&key, "codes")?, Bytes::copy_from_slice(&code));

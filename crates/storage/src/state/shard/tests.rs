@@ -34,7 +34,7 @@ fn addresses() -> impl Iterator<Item = Address> {
     (1..=5).map(Address::repeat_byte)
 }
 
-fn random_diff(rng: &mut SmallRng, state: &MemoryState) -> StateDiff {
+pub(super) fn random_diff(rng: &mut SmallRng, state: &MemoryState) -> StateDiff {
     let mut diff = StateDiff::default();
     for address in addresses() {
         let code_hash = B256::with_last_byte(rng.random_range(1..3));
@@ -178,7 +178,14 @@ fn historical_range_reads_match_point_lookups() {
             let shard = &fixture.shards[shard_index_of(&hashed, 2)];
             for slot in (0..SLOTS).map(U256::from) {
                 let expected = shard.slot_at(&hashed, &hash_slot(slot), block).unwrap();
-                assert_eq!(walked.storage(address, slot).unwrap(), expected, "block {block}");
+                assert_eq!(walked.storage(address, slot).unwrap(), expected.value, "block {block}");
+                for state in &fixture.states[block as usize..=expected.last as usize] {
+                    assert_eq!(
+                        state.storage(address, slot).unwrap(),
+                        expected.value,
+                        "{expected:?}"
+                    );
+                }
             }
         }
     }

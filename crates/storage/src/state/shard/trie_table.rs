@@ -206,9 +206,9 @@ impl StateShard {
         is_stopped: &dyn Fn() -> bool,
         stale: &mut StaleTrieKeys,
     ) -> Result<(), StateReadError> {
-        let tx = self.env.begin_read()?;
-        self.needs_history(&tx, number)?;
-        let mut table = tx.cursor(TRIE_NODES)?;
+        let snapshot = self.snapshot()?;
+        snapshot.needs_history(number)?;
+        let mut table = snapshot.tx.cursor(TRIE_NODES)?;
         let markers = self.trie_markers(&mut table)?;
         for (keys, _) in stale.iter_mut().zip(&markers).filter(|(_, marker)| marker.is_some()) {
             *keys = Some(BTreeSet::new());
@@ -246,7 +246,12 @@ impl StateShard {
             }
             Ok(changes_left > 0 && !is_stopped())
         };
-        if !visit_changed_keys(&mut tx.cursor(REVERSE_DIFFS)?, lowest, highest, &mut visit)? {
+        if !visit_changed_keys(
+            &mut snapshot.tx.cursor(REVERSE_DIFFS)?,
+            lowest,
+            highest,
+            &mut visit,
+        )? {
             let local_partitions =
                 stale.iter_mut().zip(&markers).filter(|(_, marker)| marker.is_some());
             local_partitions.for_each(|(keys, _)| *keys = None);

@@ -1,7 +1,8 @@
 //! Writes the state changes of a range of blocks to a shard's tables.
 
 use super::{
-    GENESIS_BLOCK_NUMBER, HashedAccountChange, parse_hashed_key, read_ahead::WriteReadAhead,
+    GENESIS_BLOCK_NUMBER, HashedAccountChange, flat_tables::FlatTables, parse_hashed_key,
+    read_ahead::WriteReadAhead, snapshot::ShardSnapshot,
 };
 use crate::{
     StorageError,
@@ -10,17 +11,16 @@ use crate::{
             decode_account, decode_slot, encode_account, encode_previous_account, encode_slot,
             encode_trimmed_u256, slot_key,
         },
-        env::{MdbxWriteTx, TableCursor},
+        env::MdbxWriteTx,
     },
     state::{
         history_index::HistoryIndex,
         reverse_diff::{HashedStateKey, ReverseDiffBuilder, chunk_key},
     },
-    tables::{ACCOUNTS, REMOVED_KEYS, STORAGE},
+    tables::{REMOVED_KEYS, STORAGE},
 };
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::{AccountChange, AccountDiff};
-use signet_libmdbx::Rw;
 use std::collections::BTreeMap;
 
 /// The value that one block writes to a slot.
@@ -32,16 +32,15 @@ struct SlotVersion {
 }
 
 /// Writes state changes to a shard's tables. Keys must be written in order.
-pub(super) struct StateShardWriter<'tx> {
-    accounts: TableCursor<'tx, Rw>,
-    storage: TableCursor<'tx, Rw>,
+pub(super) struct StateShardWriter<'a, 'tx> {
+    tables: &'a mut FlatTables<'tx>,
     reverse_diffs: ReverseDiffBuilder,
     /// The removed keys, each with the block that removed it.
     removals: Vec<(u64, HashedStateKey)>,
     /// The oldest block whose state must remain readable.
     oldest_block: u64,
     buffers: EncodingBuffers,
-    read_ahead: WriteReadAhead<'tx>,
+    read_ahead: WriteReadAhead<'a>,
 }
 
 /// Encoding buffers that are reused for each key.
@@ -52,24 +51,23 @@ struct EncodingBuffers {
     value: Vec<u8>,
 }
 
-impl<'tx> StateShardWriter<'tx> {
+impl<'a, 'tx> StateShardWriter<'a, 'tx> {
     /// Creates a writer for the blocks from `first` to `last`.
     pub(super) fn new(
-        tx: &'tx MdbxWriteTx<'_>,
+        tables: &'a mut FlatTables<'tx>,
         first: u64,
         last: u64,
         oldest_block: u64,
-        read_ahead: WriteReadAhead<'tx>,
-    ) -> Result<Self, StorageError> {
-        Ok(Self {
-            accounts: tx.cursor(ACCOUNTS)?,
-            storage: tx.cursor(STORAGE)?,
+        read_ahead: WriteReadAhead<'a>,
+    ) -> Self {
+        Self {
+            tables,
             reverse_diffs: ReverseDiffBuilder::new(first, last),
             removals: Vec::new(),
             oldest_block,
             buffers: EncodingBuffers::default(),
             read_ahead,
-        })
+        }
     }
 
     /// Writes the changes of a range of blocks to one account and its slots.
@@ -104,7 +102,7 @@ impl<'tx> StateShardWriter<'tx> {
         };
         let EncodingBuffers { history_index, record, value } = &mut self.buffers;
         self.read_ahead.advance_to((hashed_address, None));
-        let stored = self.accounts.get(hashed_address.as_slice())?;
+        let stored = self.tables.accounts.get(hashed_address.as_slice())?;
         let stored = stored.as_ref().map(|bytes| decode_account(bytes)).transpose()?;
         history_index.decode_from(stored.map_or(&[], |stored| stored.history_index))?;
         let mut current = stored.and_then(|stored| stored.value);
@@ -136,13 +134,13 @@ impl<'tx> StateShardWriter<'tx> {
         value.clear();
         encode_account(address, current.as_ref(), value);
         history_index.encode_into(value);
-        upsert_at_cursor(&mut self.accounts, stored.is_some(), hashed_address.as_slice(), value)
+        self.tables.accounts.replace(hashed_address.as_slice(), Some(value))
     }
 
     fn write_storage(&mut self, group: &[HashedAccountChange<'_>]) -> Result<(), StorageError> {
         let account = group[0].hashed_address;
         let mut versions = if group.iter().any(|change| wipes_storage(change.diff)) {
-            slot_versions_with_wipes(&mut self.storage, &account, group)?
+            slot_versions_with_wipes(self.tables.before, &account, group)?
         } else {
             group.iter().flat_map(slot_versions).collect()
         };
@@ -152,7 +150,7 @@ impl<'tx> StateShardWriter<'tx> {
             let SlotVersion { hashed_slot, slot, .. } = versions[0];
             let key = slot_key(&account, &hashed_slot);
             self.read_ahead.advance_to((account, Some(hashed_slot)));
-            let stored = self.storage.get(&key)?;
+            let stored = self.tables.storage.get(&key)?;
             let stored = stored.as_ref().map(|bytes| decode_slot(bytes)).transpose()?;
             history_index.decode_from(stored.map_or(&[], |stored| stored.history_index))?;
             let mut current = stored.map_or(U256::ZERO, |stored| stored.value);
@@ -179,22 +177,11 @@ impl<'tx> StateShardWriter<'tx> {
                 value.clear();
                 encode_slot(slot, current, value);
                 history_index.encode_into(value);
-                upsert_at_cursor(&mut self.storage, stored.is_some(), &key, value)?;
+                self.tables.storage.replace(&key, Some(value))?;
             }
         }
         Ok(())
     }
-}
-
-/// Writes a record. If the key was `found`, the cursor is already at it and replaces it without a
-/// search.
-fn upsert_at_cursor(
-    table: &mut TableCursor<'_, Rw>,
-    found: bool,
-    key: &[u8],
-    value: &[u8],
-) -> Result<(), StorageError> {
-    if found { table.put_current(key, value) } else { table.put(key, value) }
 }
 
 fn wipes_storage(diff: &AccountDiff) -> bool {
@@ -211,13 +198,15 @@ fn slot_versions<'a>(
 }
 
 /// Returns the slot writes of an account's changes. A storage wipe becomes a write of zero to every
-/// slot that may be non-zero at that block.
+/// slot that may be non-zero at that block. A transaction writes each account once, so its slots
+/// are still those of `before`.
 fn slot_versions_with_wipes(
-    flat: &mut TableCursor<'_, Rw>,
+    before: &ShardSnapshot<'_>,
     account: &B256,
     group: &[HashedAccountChange<'_>],
 ) -> Result<Vec<SlotVersion>, StorageError> {
     let mut known_slots = BTreeMap::new();
+    let mut flat = before.cursor(STORAGE, None)?;
     let mut next = flat.seek(account.as_slice())?;
     while let Some((key, value)) = next.filter(|(key, _)| key.starts_with(account.as_slice())) {
         let slot = decode_slot(&value)?;

@@ -99,7 +99,7 @@ impl StateReader for RebuiltStateReader<'_> {
 
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         let hashed = hash_address(&address);
-        self.shard(&hashed).slot_at(&hashed, &hash_slot(slot), self.number)
+        Ok(self.shard(&hashed).slot_at(&hashed, &hash_slot(slot), self.number)?.value)
     }
 
     fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
