@@ -31,12 +31,16 @@ pub fn parse_request_id(json: &str) -> Option<Id<'_>> {
 
 /// Returns the text of a response, with its id as the client wrote it.
 pub fn into_response_text(response: MethodResponse) -> String {
-    let mut text = Box::<str>::from(response.into_json()).into_string();
+    restore_request_id(Box::<str>::from(response.into_json()).into_string())
+}
+
+/// Replaces the id in the text of a response with the id as the client wrote it.
+pub fn restore_request_id(mut text: String) -> String {
     if let Some(rest) =
         text.strip_prefix(RESPONSE_PREFIX).filter(|rest| rest.starts_with(RAW_ID_JSON_PREFIX))
     {
         let mut values = Deserializer::from_str(rest).into_iter::<String>();
-        let id = values.next().and_then(Result::ok).expect("jsonrpsee wrote a JSON string");
+        let id = values.next().and_then(Result::ok).expect("the id is a JSON string");
         let end = RESPONSE_PREFIX.len() + values.byte_offset();
         text.replace_range(RESPONSE_PREFIX.len()..end, &id[RAW_ID_MARKER.len_utf8()..]);
     }

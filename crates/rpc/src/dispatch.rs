@@ -29,6 +29,7 @@ use crate::{
     methods::{
         filters::ReplicatedEthFilters, method_groups::RequiredAccess, registry::MethodRegistry,
     },
+    response::CallResponse,
 };
 use batch_requests::BatchLayer;
 use blockraft_primitives::AccessGroup;
@@ -40,7 +41,6 @@ use blockraft_rpc_transport::{
 };
 use fork_routing::ForkRoutingLayer;
 use jsonrpsee::{
-    MethodResponse,
     core::middleware::{Batch, BatchEntry, Notification},
     types::{Id, Request},
 };
@@ -51,10 +51,10 @@ use websocket_backpressure::ReadConcurrencyLimitLayer;
 
 /// A middleware layer or service below [`BatchLayer`].
 trait InnerRpcService: Clone + Send + Sync + 'static {
-    fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a;
+    fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = CallResponse> + Send + 'a;
 
     /// Runs calls that may run together, and returns one response for each, in order.
-    fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a;
+    fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<CallResponse>> + Send + 'a;
 }
 
 /// Dispatches a port's JSON-RPC requests through its middleware to its methods.
@@ -128,7 +128,7 @@ impl RpcDispatcher {
         }
         match parsed {
             ParsedRequest::Single(Ok(BatchEntry::Call(request))) => {
-                Some(into_response_text(self.service.call(request).await))
+                Some(self.service.call(request).await.into_text())
             }
             // The other futures are boxed: every single call would move them otherwise.
             ParsedRequest::Single(Ok(BatchEntry::Notification(notification))) => {
@@ -162,11 +162,11 @@ fn notification_to_call(notification: Notification<'_>) -> Request<'_> {
 async fn run_batch_entry(
     service: &impl InnerRpcService,
     entry: JsonRpcRequestEntry<'_>,
-) -> MethodResponse {
+) -> CallResponse {
     let request = match entry {
         Ok(BatchEntry::Call(request)) => request,
         Ok(BatchEntry::Notification(notification)) => notification_to_call(notification),
-        Err(invalid) => return invalid_request_response(invalid),
+        Err(invalid) => return invalid_request_response(invalid).into(),
     };
     service.call(request).await
 }

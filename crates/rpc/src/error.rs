@@ -14,10 +14,7 @@ use blockraft_rpc_transport::protocol::unknown_outcome_advice;
 use blockraft_storage::StorageError;
 use blockraft_txpool::PoolError;
 use blockraft_upstream::UpstreamError;
-use jsonrpsee::{
-    MethodResponse,
-    types::{ErrorObject, ErrorObjectOwned, Id},
-};
+use jsonrpsee::types::{ErrorObject, ErrorObjectOwned};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -206,14 +203,6 @@ impl RpcError {
 
     pub(crate) fn kind(&self) -> &RpcErrorKind {
         &self.kind
-    }
-
-    /// Converts the error to a JSON-RPC response in geth's form. Its extensions carry the error's
-    /// kind, so that an outer layer can render it differently.
-    pub(crate) fn into_response(self, id: Id<'_>) -> MethodResponse {
-        let mut response = MethodResponse::error(id, self.object);
-        response.extensions_mut().insert(self.kind);
-        response
     }
 }
 

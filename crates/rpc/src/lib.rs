@@ -22,6 +22,7 @@ mod error_kind;
 pub mod extension;
 mod methods;
 mod pages;
+mod response;
 mod transport;
 
 pub use blockraft_rpc_transport::{

@@ -2,10 +2,12 @@
 //! served for another chain.
 
 use super::call_database::BlockWrites;
-use alloy_primitives::B256;
+use alloy_primitives::{Address, B256};
+use alloy_rpc_types_trace::parity::TransactionTrace;
 use blockraft_execution::CodeCache;
 use blockraft_primitives::limits::{
-    CODE_CACHE_BYTES_MAX, RPC_FEE_CACHE_BYTES_MAX, RPC_TRACE_STATE_CACHE_BYTES_MAX,
+    CODE_CACHE_BYTES_MAX, RPC_CALL_TRACE_CACHE_BYTES_MAX, RPC_FEE_CACHE_BYTES_MAX,
+    RPC_TRACE_STATE_CACHE_BYTES_MAX,
 };
 use blockraft_storage::{BoundedCache, ChainHistoryEpoch, budgeted_cache_bytes};
 use parking_lot::RwLock;
@@ -23,6 +25,17 @@ pub(crate) struct RpcCaches {
     /// The writes of re-executed transactions, by block. The hash alone is not enough: after a
     /// revert or a reset, test methods can produce the same block from another state.
     pub(crate) block_writes: BoundedCache<(B256, ChainHistoryEpoch), RwLock<BlockWrites>>,
+    /// The calls of mined transactions, by block, like `block_writes`, and by index.
+    pub(crate) transaction_calls: BoundedCache<(B256, ChainHistoryEpoch, usize), TransactionCalls>,
+}
+
+/// The calls that a mined transaction has made.
+#[derive(Debug)]
+pub(crate) struct TransactionCalls {
+    /// The calls in OpenEthereum's format, each before those below it.
+    pub(crate) traces: Vec<TransactionTrace>,
+    /// The address of each creation among them, which that format omits for one that has failed.
+    pub(crate) created_addresses: Vec<Address>,
 }
 
 impl RpcCaches {
@@ -32,6 +45,7 @@ impl RpcCaches {
             block_tips: BoundedCache::within_budget(RPC_FEE_CACHE_BYTES_MAX),
             fee_rewards: BoundedCache::within_budget(RPC_FEE_CACHE_BYTES_MAX),
             block_writes: BoundedCache::within_budget(RPC_TRACE_STATE_CACHE_BYTES_MAX),
+            transaction_calls: BoundedCache::within_budget(RPC_CALL_TRACE_CACHE_BYTES_MAX),
         }
     }
 
@@ -42,6 +56,7 @@ impl RpcCaches {
             ("fee_tips", self.block_tips.memory_bytes()),
             ("fee_rewards", self.fee_rewards.memory_bytes()),
             ("replayed_states", self.block_writes.memory_bytes()),
+            ("traced_calls", self.transaction_calls.memory_bytes()),
         ] {
             metrics::gauge!("blockraft_cache_bytes", "cache" => cache).set(bytes as f64);
         }

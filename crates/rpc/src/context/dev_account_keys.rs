@@ -1,9 +1,9 @@
 //! The keys of a development chain's accounts.
 
 use crate::error::{RpcError, RpcResult};
+use alloy_consensus::crypto::secp256k1;
 use alloy_dyn_abi::TypedData;
-use alloy_primitives::{Address, Bytes};
-use alloy_signer::SignerSync;
+use alloy_primitives::{Address, B256, Bytes, Signature, eip191_hash_message};
 use alloy_signer_local::PrivateKeySigner;
 use tokio::{sync::Mutex, time::Instant};
 
@@ -33,14 +33,34 @@ impl DevelopmentWallet {
 
     /// Signs a message with the EIP-191 prefix, which prevents its use as a transaction.
     pub(crate) fn sign_message(&self, address: Address, message: &Bytes) -> RpcResult<Bytes> {
-        let signature =
-            self.signer(address)?.sign_message_sync(message).map_err(RpcError::server)?;
-        Ok(signature.as_bytes().into())
+        Ok(sign_hash(self.signer(address)?, eip191_hash_message(message))?.as_bytes().into())
     }
 
     /// Signs typed data (EIP-712).
     pub(crate) fn sign_typed_data(&self, address: Address, data: &TypedData) -> RpcResult<Bytes> {
-        let signature = self.signer(address)?.sign_dynamic_typed_data_sync(data);
-        Ok(signature.map_err(RpcError::server)?.as_bytes().into())
+        let signer = self.signer(address)?;
+        let hash = data.eip712_signing_hash().map_err(RpcError::server)?;
+        Ok(sign_hash(signer, hash)?.as_bytes().into())
+    }
+}
+
+/// Signs a hash with libsecp256k1, which gives the signer's own signature in less time.
+pub(crate) fn sign_hash(signer: &PrivateKeySigner, hash: B256) -> RpcResult<Signature> {
+    secp256k1::sign_message(signer.to_bytes(), hash).map_err(RpcError::server)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloy_primitives::keccak256;
+    use alloy_signer::SignerSync;
+
+    #[test]
+    fn signature_equals_that_of_the_signer() {
+        for seed in 0..50_u8 {
+            let signer = PrivateKeySigner::from_bytes(&keccak256([seed])).unwrap();
+            let hash = keccak256([seed, seed]);
+            assert_eq!(sign_hash(&signer, hash).unwrap(), signer.sign_hash_sync(&hash).unwrap());
+        }
     }
 }

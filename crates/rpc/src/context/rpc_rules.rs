@@ -44,6 +44,15 @@ pub struct RpcRules {
     pub(crate) estimates_on_pending_state: bool,
     /// The pending block has a hash, a nonce and a miner instead of `null`.
     pub(crate) seals_pending_block: bool,
+    /// A block after the merge has a `totalDifficulty` of zero.
+    pub(crate) reports_total_difficulty: bool,
+    /// Every receipt has its block's `blobGasPrice` and `blockTimestamp`.
+    pub(crate) receipts_have_block_fields: bool,
+    /// `eth_getTransactionByHash` gives a pooled transaction the price that it would pay in the
+    /// next block, instead of its fee cap.
+    pub(crate) prices_pooled_transactions: bool,
+    /// `txpool_content` and `txpool_inspect` write addresses in lower case, without a checksum.
+    pub(crate) lowercases_pool_addresses: bool,
     /// `newHeads` sends the block with its transaction hashes instead of the header.
     pub(crate) new_heads_are_blocks: bool,
     /// The block range of a log query may have any length, and is clamped to the head.
@@ -109,6 +118,10 @@ impl RpcRules {
         reports_head_in_block_error: false,
         estimates_on_pending_state: false,
         seals_pending_block: false,
+        reports_total_difficulty: false,
+        receipts_have_block_fields: false,
+        prices_pooled_transactions: false,
+        lowercases_pool_addresses: false,
         new_heads_are_blocks: false,
         clamps_log_ranges: false,
         traces_from_first_block: false,

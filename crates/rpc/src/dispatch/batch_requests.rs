@@ -12,16 +12,15 @@ use crate::{
     context::{RpcApi, workers::read_timeout_error},
     error::{RESPONSE_TOO_LARGE_CODE, RpcError, RpcResult},
     methods::method_metadata::{RpcMethodCredential, RpcMethodSideEffect},
+    response::CallResponse,
 };
 use blockraft_primitives::limits::RPC_BUFFERED_BYTES_MAX;
 use blockraft_rpc_transport::{
     connections::{ClientConnection, MemoryReservation},
-    request_ids::into_response_text,
     request_parser::JsonRpcRequestEntry,
 };
 use futures::{StreamExt, stream};
 use jsonrpsee::{
-    MethodResponse,
     core::middleware::{Batch, BatchEntry, BatchEntryErr},
     types::{ErrorObjectOwned, Id, Request},
 };
@@ -61,7 +60,7 @@ impl<S: InnerRpcService> BatchLayer<S> {
     pub(super) fn call<'a>(
         &self,
         request: Request<'a>,
-    ) -> impl Future<Output = MethodResponse> + Send + 'a {
+    ) -> impl Future<Output = CallResponse> + Send + 'a {
         self.inner.call(request)
     }
 
@@ -210,7 +209,7 @@ async fn wait_for_submission<'a>(
     later_groups: &mut VecDeque<BatchGroup<'a>>,
     submissions: &mut BatchSubmissions<'a>,
     deadline: Instant,
-) -> MethodResponse {
+) -> CallResponse {
     loop {
         if let Some(response) = submissions.take_response(index) {
             return response;
@@ -281,9 +280,9 @@ impl<'a> BatchResponseWriter<'a> {
 
     /// Adds the response to the next entry, if it fits. The first response is subject only to its
     /// method's size limit.
-    fn push(&mut self, response: MethodResponse) -> RpcResult<()> {
+    fn push(&mut self, response: CallResponse) -> RpcResult<()> {
         if matches!(self.remaining_ids.as_slice(), [Some(_), ..]) {
-            let bytes = self.text.len() + response.as_json().get().len() + 2;
+            let bytes = self.text.len() + response.as_json().len() + 2;
             if bytes > self.bytes_max && !self.text.is_empty() {
                 return Err(RpcError::response_too_large(self.bytes_max));
             }
@@ -304,15 +303,15 @@ impl<'a> BatchResponseWriter<'a> {
 
     /// Adds the response to an edit that shares its log entry, because an error in its place would
     /// hide that it was applied. It is about as short as such an error.
-    fn push_beyond_limits(&mut self, response: MethodResponse) {
+    fn push_beyond_limits(&mut self, response: CallResponse) {
         if let Some(Some(_)) = self.remaining_ids.next() {
             self.append(response);
         }
     }
 
-    fn append(&mut self, response: MethodResponse) {
+    fn append(&mut self, response: CallResponse) {
         self.text.push(if self.text.is_empty() { '[' } else { ',' });
-        self.text += &into_response_text(response);
+        self.text += &response.into_text();
     }
 
     /// Responds with `error` to all calls that have no response yet. A submission that has started
@@ -320,7 +319,7 @@ impl<'a> BatchResponseWriter<'a> {
     fn fail_remaining(
         &mut self,
         error: &ErrorObjectOwned,
-        mut submitted: BTreeMap<usize, MethodResponse>,
+        mut submitted: BTreeMap<usize, CallResponse>,
     ) {
         for index in self.entry_count - self.remaining_ids.len()..self.entry_count {
             if let Some(response) = submitted.remove(&index)
@@ -329,7 +328,7 @@ impl<'a> BatchResponseWriter<'a> {
                 continue;
             }
             if let Some(Some(id)) = self.remaining_ids.next() {
-                self.append(MethodResponse::error(id, error.borrow()));
+                self.append(CallResponse::error(id, error.clone()));
             }
         }
     }
@@ -343,8 +342,8 @@ impl<'a> BatchResponseWriter<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::response::ResponseEncoder;
     use blockraft_rpc_transport::connections::RpcPortConnections;
-    use jsonrpsee::ResponsePayload;
 
     #[test]
     fn in_flight_batches_share_a_per_port_memory_budget() {
@@ -354,13 +353,7 @@ mod tests {
         let [mut first, mut second] = [(); 2].map(|()| {
             BatchResponseWriter::new(vec![Some(Id::Null)], 9 * MIB, Some(client.0.clone()))
         });
-        let response = || {
-            MethodResponse::response(
-                Id::Null,
-                ResponsePayload::success("0".repeat(2 * MIB)),
-                9 * MIB,
-            )
-        };
+        let response = || ResponseEncoder::new(Id::Null, 9 * MIB).respond(Ok("0".repeat(2 * MIB)));
         assert!(first.push(response()).is_ok());
         assert!(second.push(response()).is_err());
         drop(first);

@@ -9,6 +9,7 @@ use crate::{
     methods::eth::{
         fork_prefetch::decode_with_sender, send_transaction::SEND_RAW_TRANSACTION_METHOD,
     },
+    response::CallResponse,
 };
 use alloy_consensus::Transaction as _;
 use alloy_eips::BlockId;
@@ -18,7 +19,7 @@ use blockraft_primitives::StateReader;
 use blockraft_rpc_transport::request_parser::JsonRpcRequestEntry;
 use blockraft_txpool::raw_transaction_hash;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use jsonrpsee::{MethodResponse, core::middleware::Batch};
+use jsonrpsee::core::middleware::Batch;
 use std::{collections::BTreeMap, pin::pin};
 use tokio::sync::mpsc;
 
@@ -26,10 +27,10 @@ use tokio::sync::mpsc;
 pub(super) struct BatchSubmissions<'a> {
     api: &'a RpcApi,
     /// The running calls. Each returns its position and the responses from there on.
-    running: FuturesUnordered<BoxFuture<'a, (usize, Vec<MethodResponse>)>>,
+    running: FuturesUnordered<BoxFuture<'a, (usize, Vec<CallResponse>)>>,
     /// The running calls' transactions; `None` until a call waits for its receipt.
     awaited: BTreeMap<usize, Option<AwaitedTransaction>>,
-    responses: BTreeMap<usize, MethodResponse>,
+    responses: BTreeMap<usize, CallResponse>,
     wait_sender: mpsc::Sender<ReceiptWait>,
     wait_receiver: mpsc::Receiver<ReceiptWait>,
 }
@@ -80,7 +81,7 @@ impl<'a> BatchSubmissions<'a> {
     }
 
     /// Takes the response at a position, if its call has ended.
-    pub(super) fn take_response(&mut self, index: usize) -> Option<MethodResponse> {
+    pub(super) fn take_response(&mut self, index: usize) -> Option<CallResponse> {
         self.responses.remove(&index)
     }
 
@@ -111,7 +112,7 @@ impl<'a> BatchSubmissions<'a> {
     }
 
     /// Waits for all calls, and returns the responses that were not taken, by position.
-    pub(super) async fn finish(mut self) -> BTreeMap<usize, MethodResponse> {
+    pub(super) async fn finish(mut self) -> BTreeMap<usize, CallResponse> {
         while !self.running.is_empty() {
             self.advance().await;
         }

@@ -17,8 +17,8 @@ use crate::{
         method_metadata::{BlockParamLocation, ForkRpcRouting, RpcMethodProperties},
         param_array_limits::{JsonDecodeMemoryCosts, TOO_MANY_ITEMS_MESSAGE},
         params::{check_param_count, is_unprefixed_hex, json_field, param_json_at},
-        registry::ResponseEncoder,
     },
+    response::{CallResponse, ResponseEncoder},
 };
 use alloy_consensus::Header;
 use alloy_eips::{BlockId, BlockNumberOrTag};
@@ -27,7 +27,7 @@ use alloy_rlp::Decodable;
 use block_ranges::UnpolledPreForkFilters;
 use blockraft_upstream::{ForkBackend, UpstreamCall, UpstreamRetryPolicy};
 use futures::future::Either;
-use jsonrpsee::{MethodResponse, core::middleware::Batch, types::Request};
+use jsonrpsee::{core::middleware::Batch, types::Request};
 use serde::Deserialize;
 use serde_json::{
     Value, json,
@@ -335,7 +335,7 @@ fn pre_fork_block_number(base: &ForkBackend, json: &str, key: &str) -> Option<u6
 }
 
 impl<S: InnerRpcService> InnerRpcService for ForkRoutingLayer<S> {
-    fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
+    fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = CallResponse> + Send + 'a {
         let routed = self.api.fork_backend().and_then(|base| {
             let route = self.routes.get(&*request.method)?;
             // The local method refuses a call with too many items.
@@ -359,7 +359,7 @@ impl<S: InnerRpcService> InnerRpcService for ForkRoutingLayer<S> {
 
     /// Passes a batch to the inner service: only writes are batched, and they never go to the
     /// fork's upstream.
-    fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a {
+    fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<CallResponse>> + Send + 'a {
         self.inner.batch(batch)
     }
 }

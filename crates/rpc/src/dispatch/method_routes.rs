@@ -5,12 +5,12 @@ use crate::{
     methods::{
         method_groups::RequiredAccess,
         method_metadata::{ResponseSizeLimit, RpcMethodProperties},
-        registry::{AccountEditDecoder, MethodRegistry},
+        registry::{AccountEditDecoder, MethodRegistry, RpcCallback},
     },
 };
 use alloy_primitives::map::HashMap;
 use blockraft_primitives::limits::RPC_BLOCK_RESPONSE_BYTES_MAX;
-use jsonrpsee::{MethodCallback, types::Request};
+use jsonrpsee::types::Request;
 use std::sync::Arc;
 
 /// The routing properties of a port's RPC methods, by method name. Every middleware layer reads
@@ -21,7 +21,7 @@ pub(super) type MethodRoutes = HashMap<&'static str, MethodRoute>;
 pub(super) struct MethodRoute {
     pub(super) declaration: RpcMethodProperties,
     pub(super) required_access: RequiredAccess,
-    pub(super) callback: MethodCallback,
+    pub(super) callback: RpcCallback,
     /// The decoder of a call's edits, if the method only edits accounts.
     pub(super) edit_decoder: Option<Arc<AccountEditDecoder>>,
     /// Whether a call over a WebSocket waits for a permit, because its response may be long.

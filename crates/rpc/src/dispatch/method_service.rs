@@ -7,10 +7,12 @@ use super::{
 use crate::{
     context::RpcApi,
     error::{RpcError, RpcResult},
+    methods::registry::RpcCallback,
     methods::{
         eth::send_transaction::SEND_RAW_TRANSACTION_METHOD,
-        param_array_limits::JsonDecodeMemoryCosts, params, registry::ResponseEncoder,
+        param_array_limits::JsonDecodeMemoryCosts, params,
     },
+    response::{CallResponse, ResponseEncoder},
 };
 use alloy_primitives::Bytes;
 use blockraft_api::TxSubmitError;
@@ -20,7 +22,6 @@ use futures::{
     future::{Either, join_all, ready},
 };
 use jsonrpsee::{
-    ConnectionId, MethodCallback, MethodResponse,
     core::middleware::{Batch, BatchEntry},
     types::{Params, Request},
 };
@@ -44,7 +45,7 @@ impl RpcMethodService {
 
     /// Hands calls of `eth_sendRawTransaction` to the gateway as one submission. Each gets the
     /// response that it would get alone.
-    async fn submit_batch(&self, batch: Batch<'_>) -> Vec<MethodResponse> {
+    async fn submit_batch(&self, batch: Batch<'_>) -> Vec<CallResponse> {
         let mut raw = Vec::with_capacity(batch.len());
         let mut calls = Vec::with_capacity(batch.len());
         for entry in batch.into_iter().flatten() {
@@ -68,8 +69,8 @@ impl RpcMethodService {
 }
 
 impl InnerRpcService for RpcMethodService {
-    fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
-        let refuse = |id, error: RpcError| Either::Left(ready(MethodResponse::error(id, error)));
+    fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = CallResponse> + Send + 'a {
+        let refuse = |id, error: RpcError| Either::Left(ready(CallResponse::error(id, error)));
         let Some(route) = self.routes.get(&*request.method) else {
             return refuse(request.id, RpcError::method_not_found(&request.method));
         };
@@ -80,10 +81,8 @@ impl InnerRpcService for RpcMethodService {
         let params = Params::new(params.as_deref().map(|params| params.get()));
         let bytes_max = route.response_bytes_max;
         match &route.callback {
-            MethodCallback::Sync(call) => {
-                Either::Left(ready(call(id, params, bytes_max, extensions)))
-            }
-            MethodCallback::Async(call) => {
+            RpcCallback::Sync(call) => Either::Left(ready(call(id, params, bytes_max, extensions))),
+            RpcCallback::Async(call) => {
                 let id = id.into_owned();
                 let params = params.into_owned();
                 let follower_route = route.declaration.follower_route;
@@ -97,7 +96,7 @@ impl InnerRpcService for RpcMethodService {
                     let call = UpstreamCall::new(&method, serde_json::Value::Array(params));
                     (call, ResponseEncoder::new(id.clone(), bytes_max))
                 });
-                let local = call(id, params, ConnectionId::default(), bytes_max, extensions);
+                let local = call(id, params, bytes_max, extensions);
                 Either::Right(match forwarded {
                     Some((call, responder)) => {
                         let api = self.api.clone();
@@ -113,15 +112,10 @@ impl InnerRpcService for RpcMethodService {
                     None => local,
                 })
             }
-            // Subscriptions are ordinary methods here: jsonrpsee's sink cannot carry a memory
-            // reservation.
-            MethodCallback::Subscription(_) | MethodCallback::Unsubscription(_) => {
-                refuse(id, RpcError::method_not_found(&method))
-            }
         }
     }
 
-    fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a {
+    fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<CallResponse>> + Send + 'a {
         let service = self.clone();
         async move {
             let are_submissions =

@@ -1,9 +1,10 @@
 //! Middleware that counts and times calls by method.
 
 use super::{InnerRpcService, method_routes::MethodRoutes};
+use crate::response::CallResponse;
 use alloy_primitives::map::HashMap;
 use futures::FutureExt;
-use jsonrpsee::{MethodResponse, core::middleware::Batch, types::Request};
+use jsonrpsee::{core::middleware::Batch, types::Request};
 use metrics::{Counter, Histogram, counter, histogram};
 use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
@@ -52,7 +53,7 @@ impl MethodMetrics {
         }
     }
 
-    fn record_call_end(&self, response: &MethodResponse, seconds: f64) {
+    fn record_call_end(&self, response: &CallResponse, seconds: f64) {
         self.duration.record(seconds);
         if response.is_success() {
             self.successful.increment(1);
@@ -64,7 +65,7 @@ impl MethodMetrics {
 }
 
 impl<S: InnerRpcService> InnerRpcService for MetricsLayer<S> {
-    fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
+    fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = CallResponse> + Send + 'a {
         let series = self.record_call_start(&request.method);
         let started_at = Instant::now();
         self.inner.call(request).map(move |response| {
@@ -75,7 +76,7 @@ impl<S: InnerRpcService> InnerRpcService for MetricsLayer<S> {
         })
     }
 
-    fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a {
+    fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<CallResponse>> + Send + 'a {
         let series: Vec<_> = batch
             .iter()
             .map(|entry| self.record_call_start(entry.as_ref().ok()?.method_name()))

@@ -3,13 +3,13 @@
 
 use crate::{
     context::RpcApi,
-    methods::{method_metadata::UpstreamRpcRouting, registry::ResponseEncoder},
+    methods::method_metadata::UpstreamRpcRouting,
+    response::{CallResponse, ResponseEncoder},
 };
 use alloy_primitives::U64;
 use blockraft_api::ChainFollowBackend;
 use blockraft_rpc_transport::idempotent_requests::is_pending_tag;
 use blockraft_upstream::UpstreamCall;
-use jsonrpsee::MethodResponse;
 use serde::Deserialize;
 use serde_json::Value;
 use std::sync::Arc;
@@ -26,15 +26,15 @@ pub(super) async fn respond_with_upstream_fallback(
     api: Arc<RpcApi>,
     route: UpstreamRpcRouting,
     call: UpstreamCall,
-    local: impl Future<Output = MethodResponse>,
+    local: impl Future<Output = CallResponse>,
     responder: ResponseEncoder<'static>,
-) -> MethodResponse {
+) -> CallResponse {
     let local = local.await;
     let Some(follower) = api.backend.follow_backend().filter(|_| local.is_success()) else {
         return local;
     };
     let local_result =
-        serde_json::from_str::<Value>(local.as_ref()).unwrap_or_default()["result"].take();
+        serde_json::from_str::<Value>(local.as_json()).unwrap_or_default()["result"].take();
     let result = match route {
         UpstreamRpcRouting::PendingNonce
             if call.decode_params()[1].as_str().is_some_and(is_pending_tag) =>

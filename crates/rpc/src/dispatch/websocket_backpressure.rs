@@ -2,9 +2,9 @@
 //! without reading a response, so the permits bound the memory that it holds.
 
 use super::{InnerRpcService, method_routes::MethodRoutes};
-use crate::context::websocket_session::WebSocketMessageContext;
+use crate::{context::websocket_session::WebSocketMessageContext, response::CallResponse};
 use futures::future::Either;
-use jsonrpsee::{MethodResponse, core::middleware::Batch, types::Request};
+use jsonrpsee::{core::middleware::Batch, types::Request};
 use std::sync::Arc;
 
 #[derive(Clone)]
@@ -20,7 +20,7 @@ impl<S> ReadConcurrencyLimitLayer<S> {
 }
 
 impl<S: InnerRpcService> InnerRpcService for ReadConcurrencyLimitLayer<S> {
-    fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
+    fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = CallResponse> + Send + 'a {
         let message = request.extensions.get::<Arc<WebSocketMessageContext>>();
         let needs_permit =
             || self.routes.get(&*request.method).is_some_and(|route| route.needs_read_permit);
@@ -35,7 +35,7 @@ impl<S: InnerRpcService> InnerRpcService for ReadConcurrencyLimitLayer<S> {
     }
 
     /// Passes a batch to the inner service: only writes are batched, and they need no read permit.
-    fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a {
+    fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<CallResponse>> + Send + 'a {
         self.inner.batch(batch)
     }
 }

@@ -4,12 +4,11 @@
 use super::{
     method_metadata::TEST_COMMAND,
     params::{FromParams, parse_with_server_rules},
-    registry::{AccountEditDecoder, MethodRegistry, ResponseEncoder, RpcMethodNames},
+    registry::{AccountEditDecoder, MethodRegistry, RpcCallback, RpcMethodNames},
 };
-use crate::{context::RpcApi, error::RpcResult};
+use crate::{context::RpcApi, error::RpcResult, response::ResponseEncoder};
 use blockraft_primitives::AccountEdit;
 use futures::{FutureExt, future::BoxFuture};
-use jsonrpsee::MethodCallback;
 use std::sync::Arc;
 use tokio::sync::OnceCell;
 
@@ -70,8 +69,8 @@ fn account_edit_callback(
     decode: Arc<AccountEditDecoder>,
     apply: ApplyAccountEdits,
     result: Option<bool>,
-) -> MethodCallback {
-    MethodCallback::Async(Arc::new(move |id, params, _, bytes_max, extensions| {
+) -> RpcCallback {
+    RpcCallback::Async(Arc::new(move |id, params, bytes_max, extensions| {
         let api = api.clone();
         let decode = decode.clone();
         let applied = async move {

@@ -8,10 +8,10 @@ mod block_wall_time;
 mod call_bundle;
 mod debug_methods;
 mod dialect_selection;
+mod error_rewrites;
 mod errors;
 mod gas_estimation;
 mod param_rewrites;
-mod response_rewrites;
 mod wallet;
 
 pub(crate) use blobs::RecentBlobCache;
@@ -57,7 +57,7 @@ pub(crate) fn install(
     if api.has_test_methods() {
         register_test_methods(module, provider);
     }
-    module.wrap_callbacks(response_rewrites::with_anvil_responses);
+    module.wrap_callbacks(error_rewrites::with_anvil_errors);
     Some((blobs, wall_time))
 }
 

@@ -3,9 +3,9 @@
 use super::{
     method_metadata::{LOCAL_READ, MEMBER_INFO, PoolReadCondition, RpcMethodProperties},
     params::{self, FromParams},
-    registry::MethodRegistry,
+    registry::{MethodRegistry, RpcCallback},
 };
-use crate::{context::RpcApi, error::RpcResult};
+use crate::{context::RpcApi, error::RpcResult, response::CallResponse};
 use alloy_primitives::B256;
 use blockraft_api::{
     AuditedBlockDifference, BlockraftApiServer, ClusterReport, NodeStatus, Quantity, TxStatus,
@@ -14,7 +14,7 @@ use blockraft_api::{
 use blockraft_primitives::{ClusterVersion, StoredClusterSettings};
 use futures::{FutureExt, future::ready};
 use jsonrpsee::{
-    MethodCallback, MethodResponse, Methods,
+    ConnectionId, MethodCallback, Methods,
     types::{ErrorObjectOwned, Params},
 };
 use std::sync::Arc;
@@ -53,21 +53,23 @@ fn callback_with_param_check(
     api: &Arc<RpcApi>,
     name: &str,
     check: fn(&Params<'_>) -> RpcResult<()>,
-) -> MethodCallback {
+) -> RpcCallback {
     let server: Methods = BlockraftNamespace(api.clone()).into_rpc().into();
     let method = server.method(name).expect("the trait has this method").clone();
-    MethodCallback::Async(Arc::new(move |id, params, connection, bytes_max, extensions| {
+    RpcCallback::Async(Arc::new(move |id, params, bytes_max, extensions| {
         // The generated decoding takes `[ ]` for a malformed parameter.
         let is_empty =
             params.as_str().is_some_and(|json| json.trim_matches(['[', ']']).trim().is_empty());
         match (check(&params), &method) {
-            (Err(error), _) => ready(MethodResponse::error(id, error)).boxed(),
+            (Err(error), _) => ready(CallResponse::error(id, error)).boxed(),
             (Ok(()), MethodCallback::Sync(call)) => {
-                ready(call(id, params, bytes_max, extensions)).boxed()
+                ready(call(id, params, bytes_max, extensions).into()).boxed()
             }
             (Ok(()), MethodCallback::Async(call)) => {
                 let params = if is_empty { Params::new(None) } else { params };
-                call(id, params, connection, bytes_max, extensions)
+                call(id, params, ConnectionId::default(), bytes_max, extensions)
+                    .map(CallResponse::from)
+                    .boxed()
             }
             (Ok(()), _) => unreachable!("the trait has no subscriptions"),
         }

@@ -1,10 +1,9 @@
 //! Logs which key has reset, reverted or loaded the chain.
 
-use super::registry::MethodRegistry;
+use super::registry::{MethodRegistry, RpcCallback};
 use crate::context::RpcApi;
 use blockraft_api::RequestContext;
 use futures::FutureExt;
-use jsonrpsee::MethodCallback;
 use std::sync::Arc;
 
 /// The names of the test methods that replace blocks, without their namespaces.
@@ -16,18 +15,18 @@ pub(crate) fn install(module: &mut MethodRegistry) {
     module.wrap_callbacks(with_log_line);
 }
 
-fn with_log_line(api: &Arc<RpcApi>, name: &str, callback: MethodCallback) -> MethodCallback {
+fn with_log_line(api: &Arc<RpcApi>, name: &str, callback: RpcCallback) -> RpcCallback {
     let is_replacing = name.split_once('_').is_some_and(|(_, it)| REPLACING_METHODS.contains(&it));
-    let (true, MethodCallback::Async(call)) = (is_replacing, callback.clone()) else {
+    let (true, RpcCallback::Async(call)) = (is_replacing, callback.clone()) else {
         return callback;
     };
 
     let api = api.clone();
     let method: Arc<str> = name.into();
-    MethodCallback::Async(Arc::new(move |id, params, connection, bytes_max, extensions| {
+    RpcCallback::Async(Arc::new(move |id, params, bytes_max, extensions| {
         let key = RequestContext::with_current(|request| request.client_name.clone());
         let old_head = api.store.head();
-        let response = call(id, params, connection, bytes_max, extensions);
+        let response = call(id, params, bytes_max, extensions);
         let api = api.clone();
         let method = method.clone();
         async move {

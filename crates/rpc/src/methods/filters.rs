@@ -20,8 +20,9 @@ use crate::{
             ResponseSizeLimit, RpcMethodProperties, read_with_block_param,
         },
         params,
-        registry::{MethodRegistry, to_raw_json},
+        registry::MethodRegistry,
     },
+    response::to_raw_json,
 };
 use alloy_primitives::{B128, B256, U128};
 use blockraft_api::RequestContext;
@@ -325,7 +326,7 @@ impl LocalEthFilters {
         let FilterKind::Logs(log_filter) = &filter.kind else {
             return Err(filter_not_found_error());
         };
-        let response = to_raw_json(&api.get_logs(log_filter, cancel)?)?;
+        let response = to_raw_json(&api.get_logs(log_filter, cancel)?.0)?;
         Ok(filter.finish_call(response, None))
     }
 

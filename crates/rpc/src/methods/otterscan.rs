@@ -15,10 +15,7 @@ use crate::{
         },
         params::RpcParam,
         registry::{MethodRegistry, RpcMethodThreadPolicy},
-        trace::{
-            block_call_traces, block_reward_amounts, call_traces_with_created_addresses,
-            transaction_call_traces,
-        },
+        trace::{BlockCallTracer, block_reward_amounts, transaction_calls},
     },
 };
 use account_search::{search_after, search_before};
@@ -31,9 +28,7 @@ use alloy_rpc_types_trace::{
         BlockDetails, ContractCreator, InternalIssuance, InternalOperation, OperationType,
         OtsBlock, TraceEntry,
     },
-    parity::{
-        Action, CallType, CreationMethod, LocalizedTransactionTrace, RewardType, TransactionTrace,
-    },
+    parity::{Action, CallType, CreationMethod, RewardType, TransactionTrace},
 };
 use blockraft_api::Quantity;
 use blockraft_primitives::{SealedBlock, StateReader, Transaction};
@@ -198,29 +193,29 @@ fn internal_operations(
     (hash,): (B256,),
     cancel: &CancelToken,
 ) -> RpcResult<Option<Vec<InternalOperation>>> {
-    let calls = transaction_call_traces(api, &hash, cancel)?;
-    Ok(calls.map(to_internal_operations))
+    let calls = transaction_calls(api, &hash, cancel)?;
+    Ok(calls.map(|calls| to_internal_operations(&calls.traces)))
 }
 
 /// Returns the value transfers, contract creations and self-destructs among a transaction's
 /// internal calls.
-pub(crate) fn to_internal_operations(
-    calls: Vec<LocalizedTransactionTrace>,
+pub(crate) fn to_internal_operations<'a>(
+    calls: impl IntoIterator<Item = &'a TransactionTrace>,
 ) -> Vec<InternalOperation> {
-    without_reverted_calls(calls).filter_map(|call| to_internal_operation(&call.trace)).collect()
+    without_reverted_calls(calls).filter_map(to_internal_operation).collect()
 }
 
 /// Removes the calls that have failed, and all calls below them.
-fn without_reverted_calls(
-    calls: Vec<LocalizedTransactionTrace>,
-) -> impl Iterator<Item = LocalizedTransactionTrace> {
+fn without_reverted_calls<'a>(
+    calls: impl IntoIterator<Item = &'a TransactionTrace>,
+) -> impl Iterator<Item = &'a TransactionTrace> {
     let mut failed: Option<Vec<usize>> = None;
     calls.into_iter().filter(move |call| {
-        let address = &call.trace.trace_address;
+        let address = &call.trace_address;
         let is_below =
             |failed: &Vec<usize>| address.len() > failed.len() && address.starts_with(failed);
         if !failed.as_ref().is_some_and(is_below) {
-            failed = call.trace.error.is_some().then(|| address.clone());
+            failed = call.error.is_some().then(|| address.clone());
         }
         failed.is_none()
     })
@@ -272,13 +267,11 @@ fn trace_transaction(
     (hash,): (B256,),
     cancel: &CancelToken,
 ) -> RpcResult<Option<Vec<TraceEntry>>> {
-    let Some((calls, addresses)) = call_traces_with_created_addresses(api, &hash, cancel)? else {
-        return Ok(None);
-    };
-    let mut entries: Vec<_> = calls.into_iter().filter_map(to_trace_entry).collect();
+    let Some(calls) = transaction_calls(api, &hash, cancel)? else { return Ok(None) };
+    let mut entries: Vec<_> = calls.traces.iter().cloned().filter_map(to_trace_entry).collect();
     let creations = entries.iter_mut().filter(|entry| entry.r#type.starts_with("CREATE"));
-    for (creation, address) in creations.zip(addresses) {
-        creation.to = address;
+    for (creation, address) in creations.zip(&calls.created_addresses) {
+        creation.to = *address;
     }
     Ok(Some(entries))
 }
@@ -407,14 +400,14 @@ fn contract_creator(
     let Some(block) = api.store.block(number)?.filter(|_| !api.is_genesis(number)) else {
         return Ok(None);
     };
-    let created = |call: &TransactionTrace| {
+    let created = |call: &&TransactionTrace| {
         call.result.as_ref().and_then(|result| result.created_contract()) == Some(address)
     };
-    let calls = block_call_traces(api, &block, cancel)?;
-    let creation = without_reverted_calls(calls).find(|call| created(&call.trace));
-    Ok(creation.and_then(|call| {
-        let Action::Create(action) = call.trace.action else { return None };
-        Some(ContractCreator { hash: call.transaction_hash?, creator: action.from })
+    let traced = BlockCallTracer::new(api, &block.header, cancel).block(&block)?;
+    Ok(traced.iter().zip(&block.transactions).find_map(|(calls, tx)| {
+        let creation = without_reverted_calls(&calls.traces).find(created)?;
+        let Action::Create(action) = &creation.action else { return None };
+        Some(ContractCreator { hash: *tx.tx_hash(), creator: action.from })
     }))
 }
 

@@ -18,8 +18,9 @@ use crate::{
         method_groups::{SUBSCRIBE_METHOD, subscription_group},
         method_metadata::LOCAL_READ,
         params::{self, IgnoredParam},
-        registry::{MethodRegistry, ResponseEncoder},
+        registry::{MethodRegistry, RpcCallback},
     },
+    response::ResponseEncoder,
 };
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{U128, U256};
@@ -29,7 +30,7 @@ use blockraft_primitives::{SealedBlock, Transaction};
 use blockraft_rpc_transport::protocol::ResumableSubscription;
 use futures::{FutureExt, future::BoxFuture};
 use head_subscription::HeadSubscription;
-use jsonrpsee::{MethodCallback, types::Params};
+use jsonrpsee::types::Params;
 use receipts::{ReceiptQuery, ReceiptSubscription};
 use serde::Serialize;
 use std::{convert::Infallible, sync::Arc};
@@ -95,7 +96,7 @@ fn add_websocket_method<T: Serialize + 'static>(
 ) {
     module.add_callback::<Params<'static>>(name, LOCAL_READ, move |services| {
         let api = services.api().clone();
-        MethodCallback::Sync(Arc::new(move |id, params, bytes_max, extensions| {
+        RpcCallback::Sync(Arc::new(move |id, params, bytes_max, extensions| {
             let message = extensions
                 .get::<Arc<WebSocketMessageContext>>()
                 .ok_or_else(RpcError::subscriptions_unsupported);

@@ -1,4 +1,4 @@
-//! Registers typed functions as jsonrpsee methods, each with its [`RpcMethodProperties`].
+//! Registers typed functions as RPC methods, each with its [`RpcMethodProperties`].
 //!
 //! A method takes the [`RpcApi`] and a tuple of its parameters (see [`params`]). Only decoding and
 //! encoding are generic; the code that runs a method is compiled once. A registration holds nothing
@@ -15,7 +15,8 @@ use crate::{
         forked_state_reads::{self, ForkPrefetchScope},
         workers::{CancelToken, ReadCostClass},
     },
-    error::{RpcError, RpcResult},
+    error::RpcResult,
+    response::{CallResponse, ResponseEncoder, RpcMethodResult},
 };
 use blockraft_primitives::AccountEdit;
 use blockraft_upstream::SpeculativeForkStateReader;
@@ -24,12 +25,7 @@ use futures::{
     future::{BoxFuture, ready},
 };
 use http::Extensions;
-use jsonrpsee::{
-    MethodCallback, MethodResponse, ResponsePayload,
-    types::{Id, Params, error::OVERSIZED_RESPONSE_CODE},
-};
-use serde::Serialize;
-use serde_json::value::{RawValue, to_raw_value};
+use jsonrpsee::types::{Id, Params};
 use std::{
     any::type_name,
     collections::{BTreeMap, BTreeSet},
@@ -148,8 +144,21 @@ impl RpcMethodDependencies {
     }
 }
 
+/// The function that responds to a method's calls. It gets the id, the parameters, the size limit
+/// of the response, and the request's extensions.
+#[derive(Clone)]
+pub(crate) enum RpcCallback {
+    Sync(Arc<SyncRpcCallback>),
+    Async(Arc<AsyncRpcCallback>),
+}
+
+type SyncRpcCallback = dyn Fn(Id<'_>, Params<'_>, usize, Extensions) -> CallResponse + Send + Sync;
+type AsyncRpcCallback = dyn Fn(Id<'static>, Params<'static>, usize, Extensions) -> BoxFuture<'static, CallResponse>
+    + Send
+    + Sync;
+
 /// Creates the callback of a method for one node.
-type RpcCallbackFactory = dyn Fn(&RpcMethodDependencies) -> MethodCallback + Send + Sync;
+type RpcCallbackFactory = dyn Fn(&RpcMethodDependencies) -> RpcCallback + Send + Sync;
 
 /// Returns the account edits that the parameters of a call request.
 pub(crate) type AccountEditDecoder =
@@ -199,7 +208,7 @@ pub struct MethodRegistry {
 }
 
 /// A type-erased synchronous RPC method, which decodes its parameters and encodes its result.
-type SyncMethodHandler = dyn Fn(&BoundSyncMethod, &Params<'_>, &CancelToken, &ResponseEncoder<'_>) -> MethodResponse
+type SyncMethodHandler = dyn Fn(&BoundSyncMethod, &Params<'_>, &CancelToken, &ResponseEncoder<'_>) -> CallResponse
     + Send
     + Sync;
 /// A type-erased asynchronous RPC method, which decodes its parameters and encodes its result. It
@@ -209,7 +218,7 @@ type AsyncMethodHandler = dyn Fn(
         Arc<RpcApi>,
         &Params<'_>,
         ResponseEncoder<'static>,
-    ) -> RpcResult<BoxFuture<'static, MethodResponse>>
+    ) -> RpcResult<BoxFuture<'static, CallResponse>>
     + Send
     + Sync;
 
@@ -224,7 +233,7 @@ impl MethodRegistry {
     }
 
     /// Registers a synchronous RPC method.
-    pub fn add<P: FromParams, T: Serialize>(
+    pub fn add<P: FromParams, T: RpcMethodResult>(
         &mut self,
         run_mode: RpcMethodThreadPolicy,
         names: impl RpcMethodNames,
@@ -237,7 +246,7 @@ impl MethodRegistry {
     }
 
     /// Registers a synchronous RPC method that uses a node service of type `S`.
-    pub(crate) fn add_with_service<S: Send + Sync + 'static, P: FromParams, T: Serialize>(
+    pub(crate) fn add_with_service<S: Send + Sync + 'static, P: FromParams, T: RpcMethodResult>(
         &mut self,
         run_mode: RpcMethodThreadPolicy,
         names: impl RpcMethodNames,
@@ -250,7 +259,7 @@ impl MethodRegistry {
     }
 
     /// Adds a synchronous method that may run long, and checks its [`CancelToken`].
-    pub fn add_cancellable<P: FromParams, T: Serialize>(
+    pub fn add_cancellable<P: FromParams, T: RpcMethodResult>(
         &mut self,
         run_mode: RpcMethodThreadPolicy,
         names: impl RpcMethodNames,
@@ -263,7 +272,7 @@ impl MethodRegistry {
     }
 
     /// Adds an asynchronous method. It runs on the connection's task, so it must not block.
-    pub fn add_async<P: FromParams, T: Serialize, F>(
+    pub fn add_async<P: FromParams, T: RpcMethodResult, F>(
         &mut self,
         names: impl RpcMethodNames,
         declared: impl Into<RpcMethodDeclarationSource>,
@@ -275,7 +284,7 @@ impl MethodRegistry {
     }
 
     /// Registers an asynchronous RPC method that uses a node service of type `S`.
-    pub(crate) fn add_async_with_service<S, P: FromParams, T: Serialize, F>(
+    pub(crate) fn add_async_with_service<S, P: FromParams, T: RpcMethodResult, F>(
         &mut self,
         names: impl RpcMethodNames,
         declared: impl Into<RpcMethodDeclarationSource>,
@@ -294,7 +303,7 @@ impl MethodRegistry {
         &mut self,
         name: &'static str,
         declaration: RpcMethodProperties,
-        bind: impl Fn(&RpcMethodDependencies) -> MethodCallback + Send + Sync + 'static,
+        bind: impl Fn(&RpcMethodDependencies) -> RpcCallback + Send + Sync + 'static,
     ) {
         self.insert(&[name], declaration.into(), type_name::<P>(), false, Arc::new(bind));
     }
@@ -308,7 +317,7 @@ impl MethodRegistry {
     /// Wraps the callback of every RPC method with `wrap` when the methods are bound to a node.
     pub(crate) fn wrap_callbacks(
         &mut self,
-        wrap: fn(&Arc<RpcApi>, &str, MethodCallback) -> MethodCallback,
+        wrap: fn(&Arc<RpcApi>, &str, RpcCallback) -> RpcCallback,
     ) {
         for (&name, method) in &mut self.methods.0 {
             let inner = method.callback_factory.clone();
@@ -320,7 +329,7 @@ impl MethodRegistry {
     /// Returns each method with its callback for this node.
     pub(crate) fn bind_callbacks(
         &self,
-    ) -> impl Iterator<Item = (&'static str, &RegisteredMethod, MethodCallback)> {
+    ) -> impl Iterator<Item = (&'static str, &RegisteredMethod, RpcCallback)> {
         self.methods
             .iter()
             .map(|(name, method)| (name, method, (method.callback_factory)(&self.services)))
@@ -344,7 +353,7 @@ impl MethodRegistry {
         served
     }
 
-    fn add_typed<P: FromParams, T: Serialize>(
+    fn add_typed<P: FromParams, T: RpcMethodResult>(
         &mut self,
         run_mode: RpcMethodThreadPolicy,
         names: impl RpcMethodNames,
@@ -368,7 +377,7 @@ impl MethodRegistry {
         );
     }
 
-    fn add_typed_async<P: FromParams, T: Serialize, F>(
+    fn add_typed_async<P: FromParams, T: RpcMethodResult, F>(
         &mut self,
         names: impl RpcMethodNames,
         declared: impl Into<RpcMethodDeclarationSource>,
@@ -434,7 +443,7 @@ fn sync_callback_factory(
         });
         match run_mode {
             RpcMethodThreadPolicy::Inline => {
-                MethodCallback::Sync(Arc::new(move |id, params, bytes_max, _| {
+                RpcCallback::Sync(Arc::new(move |id, params, bytes_max, _| {
                     method.handle(
                         &params,
                         &CancelToken::NEVER,
@@ -442,7 +451,7 @@ fn sync_callback_factory(
                     )
                 }))
             }
-            _ => MethodCallback::Async(Arc::new(move |id, params, _, bytes_max, _| {
+            _ => RpcCallback::Async(Arc::new(move |id, params, bytes_max, _| {
                 method.clone().call(params, ResponseEncoder::new(id, bytes_max)).boxed()
             })),
         }
@@ -454,7 +463,7 @@ fn async_callback_factory(handler: Arc<AsyncMethodHandler>) -> Arc<RpcCallbackFa
         let api = services.api().clone();
         let services = services.clone();
         let handler = handler.clone();
-        MethodCallback::Async(Arc::new(move |id, params, _, bytes_max, _| {
+        RpcCallback::Async(Arc::new(move |id, params, bytes_max, _| {
             handler(&services, api.clone(), &params, ResponseEncoder::new(id.clone(), bytes_max))
                 .unwrap_or_else(|error| ready(error.into_response(id)).boxed())
         }))
@@ -475,7 +484,7 @@ impl BoundSyncMethod {
         params: &Params<'_>,
         cancel: &CancelToken,
         responder: &ResponseEncoder<'_>,
-    ) -> MethodResponse {
+    ) -> CallResponse {
         (self.handler)(self, params, cancel, responder)
     }
 
@@ -483,7 +492,7 @@ impl BoundSyncMethod {
         self: Arc<Self>,
         params: Params<'static>,
         responder: ResponseEncoder<'static>,
-    ) -> MethodResponse {
+    ) -> CallResponse {
         let Self { api, run_mode, .. } = &*self;
         if let Some(base) = api.fork_backend() {
             let id = responder.id.clone();
@@ -537,7 +546,7 @@ impl BoundSyncMethod {
         responder: ResponseEncoder<'static>,
         trial: Option<Arc<SpeculativeForkStateReader>>,
         is_short: bool,
-    ) -> RpcResult<MethodResponse> {
+    ) -> RpcResult<CallResponse> {
         let workers = &self.api.workers;
         if let RpcMethodThreadPolicy::Search(is_within) = self.run_mode
             && workers.is_busy(ReadCostClass::General)
@@ -587,72 +596,5 @@ impl BoundSyncMethod {
             workers.run_read_in_class(class, work).await
         };
         cancel_if_abandoned(workers, response).await
-    }
-}
-
-/// Encodes the response to one call.
-#[derive(Clone)]
-pub(crate) struct ResponseEncoder<'a> {
-    id: Id<'a>,
-    bytes_max: usize,
-}
-
-impl<'a> ResponseEncoder<'a> {
-    pub(crate) fn new(id: Id<'a>, bytes_max: usize) -> Self {
-        Self { id, bytes_max }
-    }
-
-    /// Encodes a result as a response. Encoding stops as soon as the response exceeds its size
-    /// limit.
-    #[inline(never)]
-    pub(crate) fn respond<T: Serialize>(&self, result: RpcResult<T>) -> MethodResponse {
-        match result {
-            Ok(value) => {
-                let payload = ResponsePayload::success(&value);
-                self.replace_oversize_error(MethodResponse::response(
-                    self.id.clone(),
-                    payload,
-                    self.bytes_max,
-                ))
-            }
-            Err(error) => self.error_response(error),
-        }
-    }
-
-    fn error_response(&self, error: RpcError) -> MethodResponse {
-        error.into_response(self.id.clone())
-    }
-
-    /// Replaces jsonrpsee's error for an oversized response with geth's.
-    fn replace_oversize_error(&self, response: MethodResponse) -> MethodResponse {
-        match response.as_error_code() {
-            Some(OVERSIZED_RESPONSE_CODE) => {
-                self.error_response(RpcError::response_too_large(self.bytes_max))
-            }
-            _ => response,
-        }
-    }
-}
-
-/// Encodes a value as JSON without a size limit. The caller must have bounded its size.
-pub(crate) fn to_raw_json(value: &impl Serialize) -> RpcResult<Box<RawValue>> {
-    to_raw_value(value).map_err(RpcError::internal)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn response_encoding_stops_at_the_size_limit() {
-        struct InfiniteSequence;
-        impl Serialize for InfiniteSequence {
-            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                serializer.collect_seq(std::iter::repeat("0x00"))
-            }
-        }
-        let response = ResponseEncoder::new(Id::Number(7), 1000).respond(Ok(InfiniteSequence));
-        let error = r#"{"code":-32003,"message":"response too large: more than 1000 bytes"}"#;
-        assert_eq!(response.to_string(), format!(r#"{{"jsonrpc":"2.0","id":7,"error":{error}}}"#));
     }
 }

@@ -4,13 +4,13 @@
 mod blocks;
 mod call_frames;
 mod call_hooks;
-mod contract_creations;
 mod erc7562;
 mod from_address_filter;
 mod geth;
 mod geth_hooks;
 mod js_tracer;
 mod mid_transaction_state;
+mod mined_calls;
 mod opcode_cost_errors;
 mod options;
 mod parity;
@@ -23,8 +23,8 @@ mod timeout;
 pub use js_tracer::{JS_TRACER_CPU_SECONDS_ENV_VAR, run_js_tracer_host};
 pub use parity::trace_call;
 
-pub(crate) use contract_creations::call_traces_with_created_addresses;
-pub(crate) use parity::{block_call_traces, block_reward_amounts, transaction_call_traces};
+pub(crate) use mined_calls::{BlockCallTracer, transaction_calls};
+pub(crate) use parity::{block_call_traces, block_reward_amounts};
 
 use crate::{
     context::{RpcApi, workers::CancelToken},

@@ -1,6 +1,7 @@
 //! The `txpool` namespace: the replicated pool, the same on every node.
 
 use crate::{
+    context::RpcApi,
     context::json_conversion,
     methods::{
         method_metadata::POOL_READ,
@@ -21,17 +22,22 @@ pub(crate) fn register(module: &mut MethodRegistry) {
     });
     module.add(RpcMethodThreadPolicy::LONG_BULK_READ, "txpool_content", POOL_READ, |api, ()| {
         let content = api.pool.read().content();
-        Ok(PoolContentSerializer { content, format_tx: json_conversion::to_rpc_pool_transaction })
+        Ok(PoolContentSerializer {
+            content,
+            format_address: address_formatter(api),
+            format_tx: json_conversion::to_rpc_pool_transaction,
+        })
     });
     module.add(RpcMethodThreadPolicy::LONG_BULK_READ, "txpool_inspect", POOL_READ, |api, ()| {
         let content = api.pool.read().content();
         let held =
             api.fork_backend().map(|base| base.deferred_sender_reasons()).unwrap_or_default();
+        let format_address = address_formatter(api);
         let format_tx = move |tx: &Transaction| match held.get(&tx.signer()) {
-            Some(reason) => format!("{}; waits: {reason}", tx_summary_line(tx)),
-            None => tx_summary_line(tx),
+            Some(reason) => format!("{}; waits: {reason}", tx_summary_line(tx, format_address)),
+            None => tx_summary_line(tx, format_address),
         };
-        Ok(PoolContentSerializer { content, format_tx })
+        Ok(PoolContentSerializer { content, format_address, format_tx })
     });
     module.add(
         RpcMethodThreadPolicy::Read,
@@ -51,12 +57,16 @@ struct TxPoolContent<T> {
 /// Selects either the executable or the queued transactions of a sender.
 type SubpoolSelector = fn(&SenderPoolContent) -> &[Transaction];
 
-/// Serializes a subpool's transactions by checksummed address and nonce, as geth does. Each is
+/// Writes an address as text.
+type AddressFormatter = fn(Address) -> String;
+
+/// Serializes a subpool's transactions by address and nonce, as geth does. Each is
 /// converted only when it is written, because converting the whole pool would take several times
 /// the memory of the response.
 struct SubpoolBySender<'a, F> {
     content: &'a BTreeMap<Address, SenderPoolContent>,
     subpool: SubpoolSelector,
+    format_address: AddressFormatter,
     format_tx: F,
 }
 
@@ -73,7 +83,7 @@ impl<T: Serialize, F: Fn(&Transaction) -> T> Serialize for SubpoolBySender<'_, F
         serializer.collect_map(senders.map(|(sender, content)| {
             let transactions = (self.subpool)(content);
             (
-                sender.to_checksum(None),
+                (self.format_address)(*sender),
                 TransactionsByNonce { transactions, format_tx: &self.format_tx },
             )
         }))
@@ -90,6 +100,7 @@ impl<T: Serialize, F: Fn(&Transaction) -> T> Serialize for TransactionsByNonce<'
 /// Serializes the whole pool, converting each transaction with one function.
 struct PoolContentSerializer<F> {
     content: BTreeMap<Address, SenderPoolContent>,
+    format_address: AddressFormatter,
     format_tx: F,
 }
 
@@ -98,6 +109,7 @@ impl<T: Serialize, F: Fn(&Transaction) -> T> Serialize for PoolContentSerializer
         let subpool = |subpool| SubpoolBySender {
             content: &self.content,
             subpool,
+            format_address: self.format_address,
             format_tx: &self.format_tx,
         };
         TxPoolContent { pending: subpool(executable_subpool), queued: subpool(queued_subpool) }
@@ -127,9 +139,17 @@ fn queued_subpool(content: &SenderPoolContent) -> &[Transaction] {
     &content.queued
 }
 
+fn address_formatter(api: &RpcApi) -> AddressFormatter {
+    if api.rules.lowercases_pool_addresses {
+        |address| format!("{address:#x}")
+    } else {
+        |address| address.to_checksum(None)
+    }
+}
+
 /// Formats a transaction as geth's `txpool_inspect` does.
-fn tx_summary_line(tx: &Transaction) -> String {
-    let to = tx.to().map_or_else(|| "contract creation".to_owned(), |to| to.to_checksum(None));
+fn tx_summary_line(tx: &Transaction, format_address: AddressFormatter) -> String {
+    let to = tx.to().map_or_else(|| "contract creation".to_owned(), format_address);
     format!("{to}: {} wei + {} gas × {} wei", tx.value(), tx.gas_limit(), tx.max_fee_per_gas())
 }
 
@@ -152,6 +172,7 @@ mod tests {
         };
         let pool = PoolContentSerializer {
             content: BTreeMap::from([(Address::ZERO, content)]),
+            format_address: |address| address.to_string(),
             format_tx,
         };
         serde_json::to_writer(&mut [0_u8; 2_500][..], &pool).unwrap_err();

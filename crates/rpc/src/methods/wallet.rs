@@ -2,6 +2,7 @@
 //! to the node, as Hardhat does.
 
 use crate::{
+    context::dev_account_keys::sign_hash,
     context::{RpcApi, proxy_retry::is_retried_request, workers::CancelToken},
     error::{RpcError, RpcErrorKind, RpcResult, UNAVAILABLE_CODE, current_unknown_outcome_advice},
     methods::{
@@ -25,7 +26,6 @@ use alloy_eips::{eip1559::MIN_PROTOCOL_BASE_FEE, eip2718::Encodable2718};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, Signature, TxKind, U256};
 use alloy_rpc_types_eth::TransactionRequest;
-use alloy_signer::SignerSync;
 use blockraft_api::{Quantity, TxSubmitError, TxSubmitResult, WriteStopCause};
 use blockraft_primitives::{StateReader, impersonated_signature, limits::NO_LEADER_TIMEOUT_MS};
 use serde_json::{Value, json};
@@ -297,9 +297,7 @@ pub(super) async fn sign_transaction(
             )?;
             let tx = request.build_consensus_tx().map_err(|error| RpcError::server(error.error))?;
             let signature = match signer {
-                Some(signer) => {
-                    signer.sign_hash_sync(&tx.signature_hash()).map_err(RpcError::server)?
-                }
+                Some(signer) => sign_hash(signer, tx.signature_hash())?,
                 None => impersonated_signature(from),
             };
             Ok(TxEnvelope::new_unhashed(tx, signature))

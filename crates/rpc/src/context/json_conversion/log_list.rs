@@ -1,29 +1,28 @@
 //! Writes the JSON of logs directly. A response may have tens of thousands, and serde would search
 //! every key and every hexadecimal string for characters to escape.
 
+use crate::response::{BoundedJson, RpcMethodResult};
 use alloy_primitives::{B256, hex};
 use alloy_rpc_types_eth::Log;
-use serde::{
-    Serialize, Serializer,
-    ser::{Error as _, SerializeSeq},
-};
-use serde_json::value::RawValue;
+use std::io::Write;
 
 /// A list of logs, whose JSON equals that of a `Vec<Log>`.
 #[derive(Debug)]
 pub(crate) struct RpcLogList(pub(crate) Vec<Log>);
 
-impl Serialize for RpcLogList {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut list = serializer.serialize_seq(Some(self.0.len()))?;
-        let mut json = Vec::new();
-        for log in &self.0 {
-            json.clear();
+impl RpcMethodResult for RpcLogList {
+    fn write_json(&self, out: &mut BoundedJson) -> serde_json::Result<()> {
+        let mut json = vec![b'['];
+        for (index, log) in self.0.iter().enumerate() {
+            if index > 0 {
+                json.push(b',');
+            }
             write_log(&mut json, log);
-            let raw: &RawValue = serde_json::from_slice(&json).map_err(S::Error::custom)?;
-            list.serialize_element(raw)?;
+            out.write_all(&json).map_err(serde_json::Error::io)?;
+            json.clear();
         }
-        list.end()
+        json.push(b']');
+        out.write_all(&json).map_err(serde_json::Error::io)
     }
 }
 
@@ -85,7 +84,9 @@ fn write_quantity(out: &mut Vec<u8>, quantity: Option<u64>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::response::ResponseEncoder;
     use alloy_primitives::Address;
+    use jsonrpsee::types::Id;
 
     #[test]
     fn json_of_logs_equals_that_of_alloy() {
@@ -110,8 +111,9 @@ mod tests {
             });
         }
         for logs in [Vec::new(), logs] {
-            let expected = serde_json::to_string(&logs).unwrap();
-            assert_eq!(serde_json::to_string(&RpcLogList(logs)).unwrap(), expected);
+            let encoder = ResponseEncoder::new(Id::Null, usize::MAX);
+            let expected = encoder.respond(Ok(&logs));
+            assert_eq!(encoder.respond(Ok(RpcLogList(logs))).as_json(), expected.as_json());
         }
     }
 }

@@ -7,8 +7,7 @@ use super::{
     pre_fork_block_number,
 };
 use crate::{
-    error::RpcResult,
-    methods::{method_metadata::OtterscanSearchDirection, registry::to_raw_json},
+    error::RpcResult, methods::method_metadata::OtterscanSearchDirection, response::to_raw_json,
 };
 use alloy_primitives::Address;
 use blockraft_api::Quantity;

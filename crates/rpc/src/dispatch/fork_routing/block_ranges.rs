@@ -5,7 +5,8 @@
 use super::{ForkRoutingLayer, ForkRoutingResult, InnerRpcService};
 use crate::{
     error::{RpcError, RpcResult},
-    methods::{method_metadata::BlockRangeQuery, registry::to_raw_json},
+    methods::method_metadata::BlockRangeQuery,
+    response::to_raw_json,
 };
 use alloy_eips::{BlockId, BlockNumberOrTag};
 use alloy_primitives::{B256, U64, U128};
@@ -208,8 +209,8 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
 
     pub(super) async fn call_local<T: DeserializeOwned>(&self, call: UpstreamCall) -> RpcResult<T> {
         let request = Request::owned(call.method, Some(call.params), Id::Number(0));
-        let response = self.inner.call(request).await.into_json();
-        match decode_partial_response::<Response<'_, &RawValue>>(response.get())?.payload {
+        let response = self.inner.call(request).await;
+        match decode_partial_response::<Response<'_, &RawValue>>(response.as_json())?.payload {
             ResponsePayload::Success(result) => decode_partial_response(result.get()),
             ResponsePayload::Error(error) => Err(error.into_owned().into()),
         }

@@ -9,8 +9,8 @@ use crate::{
     methods::{
         method_metadata::{OtterscanBlockQuery, OtterscanTraceQuery},
         otterscan,
-        registry::to_raw_json,
     },
+    response::to_raw_json,
 };
 use alloy_eips::BlockId;
 use alloy_primitives::{U64, U256};
@@ -97,9 +97,9 @@ impl<S: InnerRpcService> ForkRoutingLayer<S> {
                     calls.into_iter().filter_map(|call| otterscan::to_trace_entry(call.trace));
                 to_raw_json(&entries.collect::<Vec<_>>())
             }
-            OtterscanTraceQuery::InternalOperations => {
-                to_raw_json(&otterscan::to_internal_operations(calls))
-            }
+            OtterscanTraceQuery::InternalOperations => to_raw_json(
+                &otterscan::to_internal_operations(calls.iter().map(|call| &call.trace)),
+            ),
             OtterscanTraceQuery::RevertData => {
                 let top = calls.into_iter().next().map(|call| call.trace);
                 let failed = top.filter(|top| top.error.is_some());

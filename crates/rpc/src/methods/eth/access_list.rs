@@ -52,7 +52,7 @@ fn create_access_list(
     loop {
         let collector = AccessListInspector::new(tx.access_list.clone());
         let mut inspector = (collector, simulation.cancel_inspector());
-        let outcome = simulation.run_with_dyn_inspector(tx.clone(), &mut inspector)?;
+        let outcome = simulation.run_with_inspector(tx.clone(), &mut inspector)?;
         let result =
             outcome.map_err(|invalid| invalid_call_error(&simulation, &invalid, &tx))?.result;
         let access_list = inspector.0.into_access_list();

@@ -4,19 +4,24 @@ use crate::{
     context::{RpcApi, json_conversion},
     error::{RpcError, RpcResult},
     methods::{
+        eth::transactions::ReceiptResponse,
         method_metadata::{ResponseSizeLimit, RpcMethodProperties, block_read_at_param},
         params,
-        registry::{MethodRegistry, RpcMethodThreadPolicy, to_raw_json},
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
+    response::to_raw_json,
 };
 use alloy_eips::{BlockId, BlockNumberOrTag, eip2718::Encodable2718};
-use alloy_primitives::{B256, Bytes, U64};
-use alloy_rpc_types_eth::{Block, TransactionReceipt};
+use alloy_primitives::{B256, Bytes, U64, U256};
+use alloy_rpc_types_eth::{
+    Block, BlockTransactions, Header as RpcHeader, Transaction as RpcTransaction,
+};
 use blockraft_api::Quantity;
+use blockraft_primitives::SealedBlock;
 use blockraft_storage::TransactionSelector;
 use jsonrpsee::types::Params;
 use serde::Serialize;
-use serde_json::{Value, value::RawValue};
+use serde_json::{Map, Value, value::RawValue};
 
 /// The maximum RLP size of a head block whose JSON is cached with its transactions.
 const CACHED_FULL_BLOCK_BYTES_MAX: u64 = 512 * 1024;
@@ -91,9 +96,12 @@ fn is_short_or_cached_block_read(api: &RpcApi, params: &Params<'_>) -> bool {
 enum BlockResponse {
     Full(Box<Block>),
     Encoded(Box<RawValue>),
-    /// The pending block as JSON, because it has `null` in fields where alloy's type does not allow
-    /// it.
-    Pending(Value),
+    /// The pending block, which has `null` in fields where alloy's type does not allow it.
+    Unsealed {
+        #[serde(flatten)]
+        fields: Map<String, Value>,
+        transactions: BlockTransactions<RpcTransaction>,
+    },
 }
 
 fn get_block_by_number(
@@ -102,7 +110,7 @@ fn get_block_by_number(
 ) -> RpcResult<Option<BlockResponse>> {
     let full = full.unwrap_or(false);
     if tag == BlockNumberOrTag::Pending {
-        return Ok(Some(BlockResponse::Pending(pending_block_json(api, full)?)));
+        return pending_block_response(api, full).map(Some);
     }
     sealed_block_response(api, tag.into(), full)
 }
@@ -127,7 +135,7 @@ fn sealed_block_response(
         return Ok(Some(BlockResponse::Encoded(json.clone())));
     }
 
-    let converted = json_conversion::to_rpc_block(&block, full);
+    let converted = to_block_response(api, &block, full);
     let is_small = converted.header.size.is_some_and(|size| size <= CACHED_FULL_BLOCK_BYTES_MAX);
     if full && !(is_small && block.number() == api.store.head_number()) {
         return Ok(Some(BlockResponse::Full(converted.into())));
@@ -139,19 +147,17 @@ fn sealed_block_response(
 
 fn get_header_by_number(api: &RpcApi, (tag,): (BlockNumberOrTag,)) -> RpcResult<Option<Value>> {
     if tag == BlockNumberOrTag::Pending {
-        let mut header = pending_block_json(api, false)?;
-        if let Some(fields) = header.as_object_mut() {
-            fields.retain(|name, _| !BLOCK_BODY_FIELDS.contains(&name.as_str()));
-        }
-        return Ok(Some(header));
+        let header = json_conversion::to_rpc_header(&api.pending_block()?.header);
+        return Ok(Some(if api.rules.seals_pending_block {
+            to_json_value(&RpcHeader { hash: header.inner.hash_slow(), ..header })?
+        } else {
+            to_unsealed_fields(&header)?.into()
+        }));
     }
     api.header(tag.into())?
         .map(|header| to_json_value(&json_conversion::to_rpc_header(&header)))
         .transpose()
 }
-
-/// Fields that a block has and a header does not.
-const BLOCK_BODY_FIELDS: [&str; 4] = ["transactions", "uncles", "withdrawals", "size"];
 
 fn get_header_by_hash(api: &RpcApi, (hash,): (B256,)) -> RpcResult<Option<Value>> {
     api.header(hash.into())?
@@ -159,16 +165,15 @@ fn get_header_by_hash(api: &RpcApi, (hash,): (B256,)) -> RpcResult<Option<Value>
         .transpose()
 }
 
-fn get_block_receipts(
-    api: &RpcApi,
-    (id,): (BlockId,),
-) -> RpcResult<Option<Vec<TransactionReceipt>>> {
+fn get_block_receipts(api: &RpcApi, (id,): (BlockId,)) -> RpcResult<Option<Vec<ReceiptResponse>>> {
     let Some(block) = api.block(id)? else { return Ok(None) };
     let mut receipts = json_conversion::to_rpc_receipts(&api.chain_spec(), &block);
     if id.is_pending() {
         receipts.iter_mut().for_each(|receipt| receipt.block_hash = None);
     }
-    Ok(Some(receipts))
+    Ok(Some(
+        receipts.into_iter().map(|receipt| api.receipt_response(&block.header, receipt)).collect(),
+    ))
 }
 
 fn get_block_transaction_count(api: &RpcApi, (id,): (BlockId,)) -> RpcResult<Option<U64>> {
@@ -198,26 +203,40 @@ fn get_uncle(api: &RpcApi, (id, Quantity(index)): (BlockId, Quantity)) -> RpcRes
     ommer.map(|ommer| to_json_value(&json_conversion::to_rpc_ommer(ommer))).transpose()
 }
 
-/// Returns the JSON of the pending block. As in geth, hash, nonce and miner are `null`, unless
-/// `RpcRules::seals_pending_block` is set.
-fn pending_block_json(api: &RpcApi, full: bool) -> RpcResult<Value> {
-    let block = &api.pending_block()?;
-    let mut value = to_json_value(&json_conversion::to_rpc_block(block, false))?;
-    if let Some(fields) = value.as_object_mut() {
-        if api.rules.seals_pending_block {
-            fields.insert("hash".to_owned(), to_json_value(&block.header.inner().hash_slow())?);
-        } else {
-            fields.extend(["hash", "nonce", "miner"].map(|name| (name.to_owned(), Value::Null)));
-        }
-        if full {
-            let indices = 0..block.transactions.len();
-            let pending: Vec<_> = indices
-                .map(|index| json_conversion::to_rpc_pending_block_transaction(block, index))
-                .collect();
-            fields.insert("transactions".to_owned(), to_json_value(&pending)?);
-        }
+/// Converts a block to the form in which `eth_getBlockBy*` returns it.
+fn to_block_response(api: &RpcApi, block: &SealedBlock, full: bool) -> Block {
+    let mut converted = json_conversion::to_rpc_block(block, full);
+    if api.rules.reports_total_difficulty && block.header.difficulty.is_zero() {
+        converted.header.total_difficulty = Some(U256::ZERO);
     }
-    Ok(value)
+    converted
+}
+
+fn pending_block_response(api: &RpcApi, full: bool) -> RpcResult<BlockResponse> {
+    let block = &api.pending_block()?;
+    let mut converted = to_block_response(api, block, false);
+    let indices = 0..block.transactions.len();
+    let transactions = if full {
+        let convert = |index| json_conversion::to_rpc_pending_block_transaction(block, index);
+        BlockTransactions::Full(indices.map(convert).collect())
+    } else {
+        std::mem::take(&mut converted.transactions)
+    };
+    if api.rules.seals_pending_block {
+        converted.header.hash = block.header.inner().hash_slow();
+        return Ok(BlockResponse::Full(Box::new(Block { transactions, ..converted })));
+    }
+    // This variant leaves the field out.
+    converted.transactions = BlockTransactions::Uncle;
+    Ok(BlockResponse::Unsealed { fields: to_unsealed_fields(&converted)?, transactions })
+}
+
+/// Returns the fields of a pending block or header. As in geth, hash, nonce and miner are `null`.
+fn to_unsealed_fields(block: &impl Serialize) -> RpcResult<Map<String, Value>> {
+    let mut fields: Map<_, _> =
+        serde_json::from_value(to_json_value(block)?).map_err(RpcError::internal)?;
+    fields.extend(["hash", "nonce", "miner"].map(|name| (name.to_owned(), Value::Null)));
+    Ok(fields)
 }
 
 fn get_raw_header(api: &RpcApi, (id,): (BlockId,)) -> RpcResult<Bytes> {

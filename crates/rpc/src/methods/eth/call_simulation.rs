@@ -2,6 +2,7 @@
 
 mod forecast;
 mod pricing;
+mod run_state;
 
 pub(crate) use forecast::BlockAdvance;
 
@@ -44,6 +45,7 @@ use revm::{
     primitives::hardfork::SpecId,
     state::AccountInfo,
 };
+use run_state::{RunCount, RunState};
 use std::{fmt, sync::Arc};
 
 /// The highest gas limit of a transaction from Amsterdam on.
@@ -339,12 +341,12 @@ impl<'a> CallSimulation<'a> {
 
     /// Runs a transaction without committing its state changes.
     pub fn run(&mut self, tx: TxEnv) -> CallSimulationResult<ExecutionResult> {
-        Ok(self.run_uninspected(tx)?.map(|executed| executed.result))
+        Ok(self.run_uninspected(tx, RunCount::Single)?.map(|executed| executed.result))
     }
 
     /// Runs a transaction and commits its state changes.
     pub(crate) fn run_and_commit(&mut self, tx: TxEnv) -> CallSimulationResult<ExecutionResult> {
-        Ok(self.run_uninspected(tx)?.map(|executed| {
+        Ok(self.run_uninspected(tx, RunCount::Repeated)?.map(|executed| {
             self.state.commit(executed.state);
             executed.result
         }))
@@ -383,7 +385,7 @@ impl<'a> CallSimulation<'a> {
         account: Address,
         tx: TxEnv,
     ) -> RpcResult<Option<Result<ExecutionResult, InvalidTransaction>>> {
-        let mut evm = self.new_evm_for(&tx)?;
+        let mut evm = self.new_evm_for(&tx, RunCount::Single)?;
         evm.set_breakpoint(account);
         let outcome = evm.transact(tx.clone());
         if evm.has_reached_breakpoint() {
@@ -403,7 +405,7 @@ impl<'a> CallSimulation<'a> {
         search: impl FnOnce(&ResultGas, &mut dyn FnMut(u64) -> RpcResult<bool>) -> RpcResult<u64>,
     ) -> RpcResult<Result<u64, CallFailure>> {
         let cancel = self.cancel;
-        let mut evm = self.new_evm_for(tx)?;
+        let mut evm = self.new_evm_for(tx, RunCount::Repeated)?;
         let mut run =
             |gas_limit| classify_outcome(evm.transact(TxEnv { gas_limit, ..tx.clone() }), cancel);
         let outcome = run(tx.gas_limit)?;
@@ -429,8 +431,12 @@ impl<'a> CallSimulation<'a> {
         Ok(limit)
     }
 
-    fn run_uninspected(&mut self, tx: TxEnv) -> CallSimulationResult<ResultAndState> {
-        let outcome = self.new_evm_for(&tx)?.transact(tx.clone());
+    fn run_uninspected(
+        &mut self,
+        tx: TxEnv,
+        run_count: RunCount,
+    ) -> CallSimulationResult<ResultAndState> {
+        let outcome = self.new_evm_for(&tx, run_count)?.transact(tx.clone());
         self.record_unknown_opcode(tx, classify_outcome(outcome, self.cancel)?)
     }
 
@@ -438,13 +444,15 @@ impl<'a> CallSimulation<'a> {
     fn new_evm_for(
         &mut self,
         tx: &TxEnv,
-    ) -> RpcResult<CallEvm<&mut CachedCallState, impl Fn() -> bool + use<'a>>> {
+        run_count: RunCount,
+    ) -> RpcResult<CallEvm<RunState<'_>, impl Fn() -> bool + use<'a>>> {
         let cancel = self.cancel;
         if !cancel.is_on_worker() && !self.is_plain_value_transfer(tx)? {
             cancel.ensure_on_worker()?;
         }
 
-        let mut evm = CallEvm::new(&mut self.state, self.env.clone(), move || cancel.should_stop());
+        let state = RunState { state: &mut self.state, run_count };
+        let mut evm = CallEvm::new(state, self.env.clone(), move || cancel.should_stop());
         let (context, precompiles) = evm.context_and_precompiles();
         if let Some(warm) = override_precompiles(precompiles, &self.overridden_accounts)? {
             context.journaled_state.warm_precompiles(&warm);

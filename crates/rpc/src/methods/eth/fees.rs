@@ -225,6 +225,7 @@ fn fee_history(
 
     let mut history = FeeHistory { oldest_block: oldest, ..Default::default() };
     let mut rewards = Vec::new();
+    let spec = api.chain_spec();
     for number in oldest..=newest {
         if cancel.should_stop() {
             return Err(read_timeout_error());
@@ -236,7 +237,7 @@ fn fee_history(
         };
         history.base_fee_per_gas.push(header.base_fee_per_gas.unwrap_or(0).into());
         history.gas_used_ratio.push(gas_usage_ratio(header.gas_used, header.gas_limit));
-        let params = api.chain_spec().blob_params(header.timestamp);
+        let params = spec.blob_params(header.timestamp);
         let blob_fee = params.and_then(|params| header.blob_fee(params)).unwrap_or(0);
         history.base_fee_per_blob_gas.push(blob_fee);
         let blob_gas_max = params.map_or(0, |params| params.max_blob_gas_per_block());
@@ -251,7 +252,7 @@ fn fee_history(
         }
         if number == newest {
             let base_fee = match pending {
-                Some(_) => api.chain_spec().next_base_fee(&header).filter(|_| !api.is_gasless()),
+                Some(_) => spec.next_base_fee(&header).filter(|_| !api.is_gasless()),
                 None => base_fee_after(api, &header)?,
             };
             let blob_fee = params.and_then(|params| header.next_block_blob_fee(params));
@@ -296,6 +297,9 @@ fn stored_block_rewards(
 ) -> RpcResult<Vec<u128>> {
     if header.gas_used == 0 {
         return Ok(vec![0; percentiles.len()]);
+    }
+    if let Some(tips) = api.caches.block_tips.get(&header.hash()) {
+        return Ok(tips_at_percentiles(&tips, percentiles));
     }
     let key = (header.hash(), percentiles.iter().copied().map(f64::to_bits).collect());
     let rewards = api.caches.fee_rewards.get_or_load(key, || {

@@ -7,11 +7,11 @@ use crate::{
         receipt_waits::report_receipt_wait, workers::ReadCostClass,
     },
     error::{RpcError, RpcResult, SEND_SYNC_NOT_READY_CODE, SEND_SYNC_TIMEOUT_CODE},
+    methods::eth::transactions::ReceiptResponse,
     methods::{method_metadata::TX_SUBMISSION, registry::MethodRegistry},
 };
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{B256, Bytes, U64};
-use alloy_rpc_types_eth::TransactionReceipt;
 use blockraft_api::{
     HeadChange, Quantity, RequestDeadline, TX_LOG_TARGET, TxQueuedReason, TxStatus, TxSubmission,
     TxSubmitError, TxSubmitResult,
@@ -260,7 +260,7 @@ fn has_impersonated_sender(raw: &Bytes) -> bool {
 async fn send_raw_transaction_sync(
     api: Arc<RpcApi>,
     (raw, timeout): (Bytes, Option<Quantity>),
-) -> RpcResult<TransactionReceipt> {
+) -> RpcResult<ReceiptResponse> {
     let timeout_ms = receipt_timeout_ms(timeout);
     let raw_hash = raw_transaction_hash(&raw);
     let mut head_changes = api.head_history.updates.subscribe();
@@ -300,7 +300,7 @@ pub(crate) async fn wait_for_receipt_with_timeout(
     api: &Arc<RpcApi>,
     submission: TxSubmitResult,
     timeout_ms: u64,
-) -> RpcResult<TransactionReceipt> {
+) -> RpcResult<ReceiptResponse> {
     let hash = match submission {
         Ok(hash) | Err(TxSubmitError::NotAppliedInTime { hash }) => hash,
         Err(error) => return Err(error.into()),
@@ -341,7 +341,7 @@ async fn wait_for_receipt(
     api: &Arc<RpcApi>,
     mut head_events: mpsc::Receiver<Arc<HeadEvent>>,
     hash: B256,
-) -> RpcResult<TransactionReceipt> {
+) -> RpcResult<ReceiptResponse> {
     loop {
         let event = head_events.recv().await;
         let receipt = match event.as_ref().map(|event| &event.change) {
@@ -361,17 +361,14 @@ async fn wait_for_receipt(
 }
 
 /// Returns the transaction's receipt, if the block includes it.
-fn receipt_in_block(api: &RpcApi, block: &SealedBlock, hash: B256) -> Option<TransactionReceipt> {
+fn receipt_in_block(api: &RpcApi, block: &SealedBlock, hash: B256) -> Option<ReceiptResponse> {
     let index = block.transactions.iter().position(|tx| *tx.tx_hash() == hash)?;
-    Some(json_conversion::to_rpc_receipt(
-        &api.chain_spec(),
-        block,
-        index,
-        block.first_log_index(index),
-    ))
+    let first_log = block.first_log_index(index);
+    let receipt = json_conversion::to_rpc_receipt(&api.chain_spec(), block, index, first_log);
+    Some(api.receipt_response(&block.header, receipt))
 }
 
-async fn read_receipt(api: &Arc<RpcApi>, hash: B256) -> RpcResult<Option<TransactionReceipt>> {
+async fn read_receipt(api: &Arc<RpcApi>, hash: B256) -> RpcResult<Option<ReceiptResponse>> {
     let reader = api.clone();
     api.workers
         .run_read_in_class(ReadCostClass::SingleTransaction, move |_| reader.receipt(&hash))

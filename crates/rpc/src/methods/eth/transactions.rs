@@ -15,12 +15,14 @@ use crate::{
         registry::{MethodRegistry, RpcMethodThreadPolicy},
     },
 };
-use alloy_consensus::Transaction as _;
+use alloy_consensus::{Header, Transaction as _};
 use alloy_eips::{BlockId, eip2718::Encodable2718};
 use alloy_primitives::{Address, B256, Bytes};
 use alloy_rpc_types_eth::{Transaction as RpcTransaction, TransactionReceipt};
 use blockraft_api::Quantity;
+use blockraft_primitives::Transaction;
 use jsonrpsee::types::Params;
+use serde::Serialize;
 
 pub(crate) fn register(module: &mut MethodRegistry) {
     let lookup = RpcMethodProperties {
@@ -76,11 +78,37 @@ fn is_short_transaction_read(api: &RpcApi, params: &Params<'_>) -> bool {
     })
 }
 
+/// A receipt in the form in which the `eth_` methods return it.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ReceiptResponse {
+    #[serde(flatten)]
+    receipt: TransactionReceipt,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    block_timestamp: Option<u64>,
+}
+
 impl RpcApi {
+    /// Adds the fields of its block to a receipt, if the rules ask for them.
+    pub(crate) fn receipt_response(
+        &self,
+        header: &Header,
+        mut receipt: TransactionReceipt,
+    ) -> ReceiptResponse {
+        if !self.rules.receipts_have_block_fields {
+            return ReceiptResponse { receipt, block_timestamp: None };
+        }
+        let blob_params = self.chain_spec().blob_params(header.timestamp);
+        receipt.blob_gas_price = blob_params.and_then(|params| header.blob_fee(params)).or(Some(1));
+        ReceiptResponse { receipt, block_timestamp: Some(header.timestamp) }
+    }
+
     /// Returns a transaction's receipt, or `None` if no block includes it.
-    pub(crate) fn receipt(&self, hash: &B256) -> RpcResult<Option<TransactionReceipt>> {
+    pub(crate) fn receipt(&self, hash: &B256) -> RpcResult<Option<ReceiptResponse>> {
         Ok(self.find_transaction(hash)?.map(|(header, included)| {
-            json_conversion::to_rpc_receipt_with_header(&self.chain_spec(), &header, included)
+            let receipt =
+                json_conversion::to_rpc_receipt_with_header(&self.chain_spec(), &header, included);
+            self.receipt_response(&header, receipt)
         }))
     }
 
@@ -91,7 +119,16 @@ impl RpcApi {
         Ok(self
             .find_transaction(hash)?
             .map(to_rpc_transaction)
-            .or_else(|| pooled.as_ref().map(json_conversion::to_rpc_pool_transaction)))
+            .or_else(|| pooled.map(|tx| self.pooled_transaction_response(&tx))))
+    }
+
+    fn pooled_transaction_response(&self, tx: &Transaction) -> RpcTransaction {
+        let mut converted = json_conversion::to_rpc_pool_transaction(tx);
+        if self.rules.prices_pooled_transactions {
+            let base_fee = self.next_base_fee().unwrap_or(0);
+            converted.effective_gas_price = Some(tx.effective_gas_price(Some(base_fee)));
+        }
+        converted
     }
 }
 

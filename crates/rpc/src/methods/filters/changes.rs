@@ -4,7 +4,8 @@ use super::filter_not_found_error;
 use crate::{
     context::{RpcApi, workers::CancelToken},
     error::RpcResult,
-    methods::{eth::logs::LogFilter, registry::to_raw_json},
+    methods::eth::logs::LogFilter,
+    response::to_raw_json,
 };
 use alloy_eips::BlockNumHash;
 use alloy_primitives::B256;

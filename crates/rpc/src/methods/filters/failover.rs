@@ -28,7 +28,8 @@ use crate::{
         workers::ReadCostClass,
     },
     error::{RpcError, RpcResult},
-    methods::{eth::logs::LogFilter, registry::to_raw_json},
+    methods::eth::logs::LogFilter,
+    response::to_raw_json,
 };
 use alloy_primitives::{B64, U128};
 use blockraft_rpc_transport::protocol::{FilterCriteria, FilterCursor, ForwardedFilter, PollStart};

@@ -10,7 +10,8 @@ use super::{
 };
 use crate::{
     error::{RpcError, RpcResult},
-    methods::{eth::call_simulation::CallSimulation, registry::to_raw_json},
+    methods::eth::call_simulation::CallSimulation,
+    response::to_raw_json,
 };
 use alloy_evm::eth::EthEvmContext;
 use alloy_primitives::{Address, B256, Bytes, Log, U8, U64, U256};

@@ -22,9 +22,10 @@ use crate::{
             BlockParamLocation, ForkRpcRouting, MINED_TX_READ, block_read_at_param,
             read_with_block_param,
         },
-        registry::{MethodRegistry, RpcMethodThreadPolicy, to_raw_json},
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
         transaction_args::TransactionArgs,
     },
+    response::to_raw_json,
 };
 use alloy_eips::BlockId;
 use alloy_primitives::B256;

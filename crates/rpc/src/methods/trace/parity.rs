@@ -2,8 +2,8 @@
 //! read.
 
 use super::{
-    TraceBudget, from_address_filter::TraceFilterSenderScan, run_with_call_tracer, run_with_tracer,
-    state_before_block, state_before_transaction, tx_env_of,
+    BlockCallTracer, TraceBudget, from_address_filter::TraceFilterSenderScan, run_with_call_tracer,
+    run_with_tracer, state_before_block, state_before_transaction, tx_env_of,
 };
 use crate::{
     context::{
@@ -23,9 +23,10 @@ use crate::{
         },
         param_array_limits::{JsonArrayLimitScope, JsonPathStep, ParamListLimit},
         params::{LazyParamList, decode_transaction},
-        registry::{MethodRegistry, RpcMethodThreadPolicy, to_raw_json},
+        registry::{MethodRegistry, RpcMethodThreadPolicy},
         transaction_args::TransactionArgs,
     },
+    response::to_raw_json,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::{BlockId, BlockNumHash, BlockNumberOrTag};
@@ -117,15 +118,15 @@ pub(super) fn register(module: &mut MethodRegistry) {
 }
 
 /// Returns the call traces of a transaction, or `None` if no block includes it.
-pub(crate) fn transaction_call_traces(
+fn transaction_call_traces(
     api: &RpcApi,
     hash: &B256,
     cancel: &CancelToken,
 ) -> RpcResult<Option<Vec<LocalizedTransactionTrace>>> {
-    let Some(located) = api.find_transaction(hash)? else { return Ok(None) };
-    let results = reexecute_and_trace_transaction(api, &located, &call_trace_only(), cancel)?;
-    let (header, tx) = &located;
-    Ok(Some(localize_traces(results.trace, header, tx.index, &tx.transaction).collect()))
+    let Some((header, tx)) = api.find_transaction(hash)? else { return Ok(None) };
+    let calls =
+        BlockCallTracer::new(api, &header, cancel).transaction(tx.index, &tx.transaction)?;
+    Ok(Some(localize_traces(calls.traces.iter(), &header, tx.index, &tx.transaction).collect()))
 }
 
 /// Serves `trace_get`: returns the call trace of a transaction at a trace address.
@@ -185,6 +186,7 @@ fn trace_filter(
     check_block_range(&range)?;
 
     let matcher = filter.matcher();
+    let is_wanted = |call: &TransactionTrace| matcher.matches(call);
     let mut skip_count = filter.after.unwrap_or(0) as usize;
     let count = filter.count.map_or(usize::MAX, |count| count as usize);
     let mut found = Vec::new();
@@ -209,16 +211,16 @@ fn trace_filter(
             match scan.as_mut().and_then(|scan| scan.candidate_transactions(&block)) {
                 // A transaction that is traced alone runs twice.
                 Some(indices) if 2 * indices.len() < block.transactions.len() => {
-                    call_traces_at_indices(api, &block, &indices, cancel)?
+                    call_traces_at_indices(api, &block, &indices, &is_wanted, cancel)?
                 }
-                _ => block_call_traces(api, &block, cancel)?,
+                _ => matching_call_traces(api, &block, &is_wanted, cancel)?,
             }
         } else if let Some(block) = pending.take() {
-            block_call_traces(api, &block, cancel)?
+            matching_call_traces(api, &block, &is_wanted, cancel)?
         } else {
             break;
         };
-        let mut matching = calls.into_iter().filter(|call| matcher.matches(&call.trace));
+        let mut matching = calls.into_iter();
         skip_count -= matching.by_ref().take(skip_count).count();
         found.extend(matching.take(count - found.len()));
         if found.len() > RPC_TRACE_FILTER_COUNT_MAX && range.to > range.from {
@@ -330,39 +332,44 @@ pub(crate) fn block_call_traces(
     block: &SealedBlock,
     cancel: &CancelToken,
 ) -> RpcResult<Vec<LocalizedTransactionTrace>> {
-    let results = reexecute_and_trace_block(api, block, &call_trace_only(), cancel)?;
-    let calls = results.into_iter().enumerate();
-    let calls = calls.flat_map(|(index, results)| {
-        localize_traces(results.trace, &block.header, index, &block.transactions[index])
-    });
-    let num_hash = BlockNumHash { number: block.number(), hash: block.hash() };
-    let rewards = reward_actions(&api.chain_spec(), block);
-    Ok(calls.chain(rewards.map(|reward| reward.into_localized_trace(num_hash))).collect())
+    matching_call_traces(api, block, &|_| true, cancel)
 }
 
-/// Returns the call traces of the transactions at `indices` of a block.
+/// Returns those of [`block_call_traces`] for which `is_wanted` holds.
+fn matching_call_traces(
+    api: &RpcApi,
+    block: &SealedBlock,
+    is_wanted: &dyn Fn(&TransactionTrace) -> bool,
+    cancel: &CancelToken,
+) -> RpcResult<Vec<LocalizedTransactionTrace>> {
+    let mut found = Vec::new();
+    let traced = BlockCallTracer::new(api, &block.header, cancel).block(block)?;
+    for (index, (calls, tx)) in traced.iter().zip(&block.transactions).enumerate() {
+        let wanted = calls.traces.iter().filter(|call| is_wanted(call));
+        found.extend(localize_traces(wanted, &block.header, index, tx));
+    }
+    let num_hash = BlockNumHash { number: block.number(), hash: block.hash() };
+    let rewards = reward_actions(&api.chain_spec(), block);
+    let rewards = rewards.map(|reward| reward.into_localized_trace(num_hash));
+    found.extend(rewards.filter(|reward| is_wanted(&reward.trace)));
+    Ok(found)
+}
+
+/// Returns the wanted call traces of the transactions at `indices` of a block.
 fn call_traces_at_indices(
     api: &RpcApi,
     block: &SealedBlock,
     indices: &[usize],
+    is_wanted: &dyn Fn(&TransactionTrace) -> bool,
     cancel: &CancelToken,
 ) -> RpcResult<Vec<LocalizedTransactionTrace>> {
     let mut found = Vec::new();
-    let mut budget = TraceBudget::default();
+    let mut tracer = BlockCallTracer::new(api, &block.header, cancel);
     for &index in indices {
-        let mut simulation = state_before_transaction(api, &block.header, index, cancel)?;
-        let (results, _) = trace_with_parity_tracer(
-            &mut simulation,
-            &tx_env_of(&block.transactions[index]),
-            &call_trace_only(),
-            &mut budget,
-        )?;
-        found.extend(localize_traces(
-            results.trace,
-            &block.header,
-            index,
-            &block.transactions[index],
-        ));
+        let tx = &block.transactions[index];
+        let calls = tracer.transaction(index, tx)?;
+        let wanted = calls.traces.iter().filter(|call| is_wanted(call));
+        found.extend(localize_traces(wanted, &block.header, index, tx));
     }
     Ok(found)
 }
@@ -402,11 +409,6 @@ fn reexecute_and_trace_block(
     Ok(traces)
 }
 
-/// Returns the trace types that select only the call trace.
-fn call_trace_only() -> TraceTypeSet {
-    TraceTypeSet::from_iter([TraceType::Trace])
-}
-
 /// Runs a transaction and returns the requested trace types along with its state changes.
 fn trace_with_parity_tracer(
     simulation: &mut CallSimulation<'_>,
@@ -429,8 +431,8 @@ fn trace_with_parity_tracer(
     Ok((results, executed.state))
 }
 
-fn localize_traces(
-    calls: Vec<TransactionTrace>,
+fn localize_traces<'a>(
+    calls: impl Iterator<Item = &'a TransactionTrace>,
     header: &Sealed<Header>,
     index: usize,
     tx: &Transaction,
@@ -442,7 +444,7 @@ fn localize_traces(
         block_number: Some(header.number),
         block_hash: Some(header.hash()),
     };
-    calls.into_iter().map(move |trace| LocalizedTransactionTrace { trace, ..template.clone() })
+    calls.cloned().map(move |trace| LocalizedTransactionTrace { trace, ..template })
 }
 
 /// Returns the rewards of a block: that of its fee recipient first, then those of its ommers.
