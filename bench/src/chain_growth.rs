@@ -1,8 +1,8 @@
 //! `blockraft-bench age`: measures how performance changes when a chain has ten times as much
 //! history, or ten times as much state.
 
-mod beyond_memory;
 mod chain_filler;
+pub(crate) mod large_state;
 mod measured_node;
 mod report;
 
@@ -73,10 +73,6 @@ pub(crate) struct ChainAgeBenchArgs {
     /// Memory limit of the trie in the last run on the large chain, in MiB.
     #[arg(long, default_value_t = 256, default_value_if("short", "true", "8"))]
     trie_memory: u32,
-    /// Memory of the control group in which a node runs on a state that is larger, in MiB. Needs
-    /// root; 0 leaves this measurement out.
-    #[arg(long, default_value_t = 1024, default_value_if("short", "true", "0"))]
-    memory_limit: u32,
     /// Use small sizes, so that the run takes half a minute. Times are printed, but only sizes on
     /// disk affect the exit code.
     #[arg(long)]
@@ -232,14 +228,6 @@ pub(crate) async fn run(
         report.add_row(description, None, bytes, AtMost(bytes_max))
     });
 
-    if args.memory_limit > 0 {
-        match bench.memory_cgroups() {
-            Ok(cgroups) => bench.measure_beyond_memory(cgroups, &mut report).await?,
-            Err(reason) => format.print_progress(format_args!(
-                "SKIPPED: the state beyond the memory limit: {reason:#}"
-            )),
-        }
-    }
     fs::remove_dir_all(&bench.dir)?;
     format.print_result(&report);
     Ok(if args.short { size_checks == [true; 2] } else { report.meets_all_limits() })
@@ -462,7 +450,14 @@ impl ChainAgeBenchmark<'_> {
         local_cluster::init_datadir(&self.binary, genesis, &datadir, 1)?;
         let binary = self.binary.clone();
         let port = self.args.port;
-        Ok(MeasuredNodeConfig { binary, datadir, port, trie_memory_mib: None, cgroup: None })
+        Ok(MeasuredNodeConfig {
+            binary,
+            datadir,
+            port,
+            trie_memory_mib: None,
+            memory_mib: None,
+            cgroup: None,
+        })
     }
 
     /// Signs the transfers of a chain's next measured load. Senders are used round-robin, and `to`

@@ -82,6 +82,9 @@ enum BenchCommand {
     Soak(soak::SoakArgs),
     /// Measure how performance changes when a chain has ten times as much history or state.
     Age(chain_growth::ChainAgeBenchArgs),
+    /// Measure the disk operations, bytes and CPU time of calls on an aged state that is larger
+    /// than the node's memory, and compare them with another `blockraft` program.
+    LargeState(chain_growth::large_state::LargeStateBenchArgs),
     /// Compare the block execution engine with a serial loop over revm.
     Engine(block_execution::ExecutionBenchArgs),
     /// Compare batched sender recovery with libsecp256k1.
@@ -134,6 +137,9 @@ fn run(cli: &BenchCli) -> anyhow::Result<bool> {
         BenchCommand::Straggler(args) => block_on(straggler::run(args, cli.output)),
         BenchCommand::Soak(args) => block_on(soak::run(args, cli.output)),
         BenchCommand::Age(args) => block_on(chain_growth::run(args, cli.output)),
+        BenchCommand::LargeState(args) => {
+            block_on(chain_growth::large_state::run(args, cli.output)).map(|()| true)
+        }
         BenchCommand::Engine(args) => block_execution::run(args, cli.output),
         BenchCommand::Recovery(args) => sender_recovery::run(args, cli.output),
         BenchCommand::CompareAnvil(args) => block_on(anvil_comparison::run(args, cli.output)),

@@ -10,9 +10,12 @@ use blockraft_harness::{
     cluster_harness::{
         CLUSTER_SETTLE_TIMEOUT, ScenarioRunner, metrics_scraper, verify_chain_agreement,
     },
+    funded_accounts::workload_senders,
     http_client::HttpEndpoint,
     local_cluster::{LocalCluster, LocalClusterConfig},
+    slot_counter::SlotCounters,
     stdout::BenchOutputFormat,
+    workload_file::SignedWorkload,
     workload_generator::{
         GenerateWorkloadArgs, HASHES_PER_HEAVY_CALL, WorkloadKind, generate_workload,
     },
@@ -29,6 +32,8 @@ use tokio::task::JoinSet;
 /// Additional seconds after the planned duration within which the last transactions must be
 /// included.
 const INCLUSION_GRACE_SECONDS: u64 = 60;
+/// Number of accounts that send the transactions.
+const SENDER_COUNT: usize = 200;
 /// Number of resource usage samples, evenly spaced over the run.
 const RESOURCE_SAMPLE_COUNT: u32 = 120;
 /// Number of resource usage samples between two progress lines.
@@ -50,6 +55,12 @@ pub(crate) struct SoakArgs {
     /// Number of hashes that each transaction computes. A lower weight allows a higher rate.
     #[arg(long, default_value_t = HASHES_PER_HEAVY_CALL, value_parser = value_parser!(u64).range(1..=HASHES_PER_HEAVY_CALL))]
     weight: u64,
+    /// Send calls that each update two of this many storage slots, instead of computing hashes.
+    #[arg(long, conflicts_with = "weight", value_parser = value_parser!(u64).range(1..))]
+    slots: Option<u64>,
+    /// Memory for which each member sizes its trie, caches and buffers, in MiB.
+    #[arg(long)]
+    memory: Option<u32>,
     /// Number of cluster members.
     #[arg(long, default_value_t = 3)]
     nodes: u16,
@@ -83,17 +94,11 @@ async fn run_soak_test(
     format: BenchOutputFormat,
 ) -> anyhow::Result<SoakReport> {
     let seconds = args.minutes * 60.0;
-    // The transactions only change existing slots, so any growth is not due to the state.
-    let mut calls = GenerateWorkloadArgs {
-        count: (args.tps * seconds).ceil() as u64,
-        accounts: 200,
-        ..GenerateWorkloadArgs::with_defaults(WorkloadKind::Heavy)
-    };
-    calls.conflicts.weight = Some(args.weight);
-    format.print_progress(format_args!("signing {} transactions", calls.count));
-    let workload = generate_workload(&calls)?;
+    let count = (args.tps * seconds).ceil() as u64;
+    format.print_progress(format_args!("signing {count} transactions"));
     let genesis = dir.join("genesis.json");
-    std::fs::write(&genesis, include_str!("../../genesis/stress-10k.json"))?;
+    let workload = prepare_workload(args, count, &genesis)?;
+    let memory = args.memory.map(|mib| format!("memory = {mib}\n")).unwrap_or_default();
     let mut cluster = LocalCluster::start(&LocalClusterConfig {
         binary: &blockraft_binary(args.bin.as_deref())?,
         genesis: &genesis,
@@ -102,7 +107,7 @@ async fn run_soak_test(
         first_rpc_port: args.port,
         first_raft_proxy_port: None,
         member_envs: Vec::new(),
-        extra_settings: "block-time = 0.25\n",
+        extra_settings: &format!("block-time = 0.25\n{memory}"),
         cgroup_files: Vec::new(),
     })
     .await?;
@@ -144,6 +149,28 @@ async fn run_soak_test(
     verify_chain_agreement(&mut cluster, head).await?;
     cluster.terminate()?;
     Ok(SoakReport::new(args.minutes, &sent, samples))
+}
+
+/// Writes the genesis file, and signs `count` transactions. They only change existing slots, so any
+/// growth is not due to the state.
+fn prepare_workload(args: &SoakArgs, count: u64, genesis: &Path) -> anyhow::Result<SignedWorkload> {
+    let text = include_str!("../../genesis/stress-10k.json");
+    let Some(slots) = args.slots else {
+        std::fs::write(genesis, text)?;
+        let mut calls = GenerateWorkloadArgs {
+            count,
+            accounts: SENDER_COUNT,
+            ..GenerateWorkloadArgs::with_defaults(WorkloadKind::Heavy)
+        };
+        calls.conflicts.weight = Some(args.weight);
+        return generate_workload(&calls);
+    };
+
+    let counters =
+        SlotCounters { contract_count: 1, slots_per_contract: slots, new_slot_percent: 0 };
+    counters.write_genesis(serde_json::from_str(text)?, genesis)?;
+    let senders = workload_senders(SENDER_COUNT);
+    counters.sign_calls(&senders, &[0; SENDER_COUNT], count, 2)
 }
 
 /// Samples the members' resource usage at regular intervals for `duration`.

@@ -15,6 +15,8 @@ pub(crate) const LOGGER_CALL_GAS_LIMIT: u64 = 100_000;
 /// The number of accounts that pay through the cluster address. They follow the first stress
 /// account, which the harness itself uses.
 pub(crate) const ADDRESS_PAYER_COUNT: usize = 4;
+/// The stress account that sends the calls of `--large-state`. It is the last that is funded.
+pub(crate) const SLOT_WRITER_INDEX: usize = 1 + ADDRESS_PAYER_COUNT;
 
 /// The block and state history retention settings that a voter may be given. Even the shortest
 /// `--blocks` outlasts a replica's absence, so that the replica can catch up without a gap in its
@@ -119,19 +121,19 @@ impl ChaosClusterFeatures {
 
     /// Returns the devnet's genesis file, extended with [`LOGGER_CONTRACT`] and the accounts that
     /// call it.
-    pub(crate) fn genesis_text(&self) -> anyhow::Result<String> {
+    pub(crate) fn genesis(&self) -> anyhow::Result<Value> {
         let mut genesis: Value =
             serde_json::from_str(include_str!("../../../genesis/devnet-3.json"))?;
         genesis["alloc"][LOGGER_CONTRACT.to_string()] =
             json!({ "balance": "0x0", "code": LOGGER_CODE });
-        for caller in stress_accounts(1 + ADDRESS_PAYER_COUNT) {
+        for caller in stress_accounts(SLOT_WRITER_INDEX + 1) {
             let account = json!({ "balance": U256::from(u128::MAX) });
             genesis["alloc"][caller.address().to_string()] = account;
         }
         if self.has_reverts {
             genesis["config"]["blockraft"]["development"] = true.into();
         }
-        Ok(genesis.to_string())
+        Ok(genesis)
     }
 }
 

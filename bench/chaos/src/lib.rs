@@ -42,6 +42,7 @@ mod network_proxies;
 mod nonce_check;
 mod report;
 mod saved_transactions;
+mod slot_writes;
 mod timeline;
 mod upstream_node;
 
@@ -78,6 +79,7 @@ use report::{
     InjectedFaultReport, PANIC_LOG_TEXT,
 };
 use serde_json::{Value, json};
+use slot_writes::SlotWriteLoad;
 use std::{
     path::PathBuf,
     time::{Duration, Instant},
@@ -139,6 +141,10 @@ pub struct ChaosArgs {
     /// Use a block time of 0 instead of 100 ms. The cluster then never follows another chain.
     #[arg(long)]
     instant_blocks: bool,
+    /// Add contracts with 300,000 slots, update them throughout, and give the members so little
+    /// memory that they buffer and sweep their rows. Needs at least five minutes.
+    #[arg(long)]
+    large_state: bool,
     /// Hide the forwarder's log positions from the members. This tests the check that reads at the
     /// cluster address never go back, which must then fail.
     #[arg(long, conflicts_with = "stay_mixed")]
@@ -166,7 +172,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
         ..ChaosClusterFeatures::from_seed(seed, args.nodes)
     };
     // A rolling upgrade is tested on a chain that builds its own blocks.
-    let may_follow = args.upgrade_from.is_none() && !args.instant_blocks;
+    let may_follow = args.upgrade_from.is_none() && !args.instant_blocks && !args.large_state;
     let features = if may_follow { features.with_following(seed) } else { features };
     scenario.format.print_progress(format_args!("{features}"));
     let (mut injector, upstream) = start_cluster(args, scenario, features.clone()).await?;
@@ -203,6 +209,7 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     let longest = duration.max(FAULT_DURATION_MAX.saturating_mul(args.faults.try_into()?));
     let seconds = (longest + CLUSTER_SETTLE_TIMEOUT).as_secs_f64();
     let mut load = BackgroundTxLoad::start(&injector.cluster, args.tps, seconds)?;
+    let slot_writes = args.large_state.then(|| SlotWriteLoad::start(injector.cluster.endpoints()));
     let readers = LatestBlockPollers::start(&injector.cluster.endpoints());
     let replica_count = features.replicas.len() as u64;
     let plan = FaultPlan::new(seed, args.nodes.into(), replica_count, args.upgrade_from.is_some());
@@ -223,6 +230,9 @@ async fn measure(args: &ChaosArgs, scenario: &ScenarioRunner) -> anyhow::Result<
     let majority_ready = last_fault.elapsed()
         + data_loss_scenarios::wait_until_cluster_settles(&mut injector).await?;
 
+    if let Some(slot_writes) = slot_writes {
+        slot_writes.stop().await?;
+    }
     // A discovered archive would be the primary, and share its requests with no voter.
     let must_divide = features.divides_requests();
     if must_divide && injector.address.discovers {
@@ -414,7 +424,11 @@ async fn start_cluster(
         env
     };
     let genesis = scenario.dir.join("genesis.json");
-    std::fs::write(&genesis, features.genesis_text()?)?;
+    if args.large_state {
+        slot_writes::COUNTERS.write_genesis(features.genesis()?, &genesis)?;
+    } else {
+        std::fs::write(&genesis, features.genesis()?.to_string())?;
+    }
     // The preceding port belongs to the node that is restored from a backup.
     let upstream_port = args.port + count + 1;
     let (upstream, follow) = if features.follows {
@@ -430,6 +444,9 @@ async fn start_cluster(
         NetworkFaultProxies::open(ProxiedPort::Raft, count, raft + PROXY_PORT_OFFSET, raft).await?;
     let mut shared_env = short_raft_log_env(args);
     shared_env.push(("BLOCKRAFT_AUDIT", "all".into()));
+    if args.large_state {
+        shared_env.push(("BLOCKRAFT_MEMORY", slot_writes::MEMBER_MEMORY_MIB.to_string().into()));
+    }
     let env =
         |id: u64| [env(id), shared_env.clone(), retentions[id as usize - 1].to_env()].concat();
     let block_time = if features.has_instant_blocks { "0" } else { "0.1" };

@@ -28,6 +28,7 @@ pub mod local_cluster;
 pub mod node_launcher;
 pub mod predeploys;
 pub mod rpc;
+pub mod slot_counter;
 pub mod stats;
 pub mod stdout;
 pub mod text_table;

@@ -40,6 +40,8 @@ pub(super) struct MeasuredNodeConfig {
     pub(super) port: u16,
     /// The value of `--trie-memory`, in MiB.
     pub(super) trie_memory_mib: Option<u32>,
+    /// The value of `--memory`, in MiB.
+    pub(super) memory_mib: Option<u32>,
     /// The control group that the node starts in.
     pub(super) cgroup: Option<Cgroup>,
 }
@@ -67,6 +69,9 @@ impl MeasuredNodeConfig {
         let mut command = command_in_cgroups(cgroup_file.as_slice(), &self.binary);
         if let Some(mib) = self.trie_memory_mib {
             command.env("BLOCKRAFT_TRIE_MEMORY", mib.to_string());
+        }
+        if let Some(mib) = self.memory_mib {
+            command.env("BLOCKRAFT_MEMORY", mib.to_string());
         }
         let launcher = NodeLauncher::single_member(command, &self.datadir, self.port);
         launcher.with_probe(STARTUP_PROBE).launch(&self.datadir.with_extension("log")).await

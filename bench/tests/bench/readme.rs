@@ -54,6 +54,10 @@ const COMMANDS: &[(&str, ReadmeCommandMode)] = &[
         "blockraft-bench chaos ",
         ReadmeCommandMode::Parse("takes 40 minutes; the stage `load` of CI runs two"),
     ),
+    (
+        "sudo target/release/blockraft-bench large-state ",
+        ReadmeCommandMode::Parse("takes over ten minutes, and needs root"),
+    ),
     ("blockraft-bench compare-anvil ", ReadmeCommandMode::Parse("needs anvil from the network")),
     (
         "blockraft-bench features --anvil ",
