@@ -196,6 +196,7 @@ def check_https(work: Path) -> None:
     port = free_ports(6)
     members = [Member(port + offset, tls) for offset in range(3)]
     options = f"  default-server ssl verify required ca-file {certificate} verifyhost rpc.example.org "
+    options += "sni str(rpc.example.org) check-sni rpc.example.org "
     with start_haproxy(work, configure("haproxy.cfg", port).replace("  default-server ", options)):
         members[0].enter("unready")
         assert set(assignments(port).values()) == {port + 1, port + 2}
