@@ -250,11 +250,22 @@ fn locate_bucket(
     // Amazon's certificate covers only names that are one label of a host name.
     let is_label = name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-'));
     let style = if endpoint.is_none() && is_label { UrlStyle::VirtualHost } else { UrlStyle::Path };
-    let endpoint = endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
+    let endpoint = endpoint.unwrap_or_else(|| amazon_endpoint(&region));
     let endpoint = Url::parse(&endpoint).ok();
     endpoint
         .and_then(|endpoint| Bucket::new(endpoint, style, name.to_owned(), region).ok())
         .context("AWS_ENDPOINT_URL is not a URL such as https://s3.example.org")
+}
+
+/// Returns Amazon's endpoint for a region. China and the European Sovereign Cloud have their own
+/// domains.
+fn amazon_endpoint(region: &str) -> String {
+    let domain = match region.split('-').next() {
+        Some("cn") => "amazonaws.com.cn",
+        Some("eusc") => "amazonaws.eu",
+        _ => "amazonaws.com",
+    };
+    format!("https://s3.{region}.{domain}")
 }
 
 fn read_body(reader: ResponseReader) -> anyhow::Result<Vec<u8>> {
@@ -280,6 +291,8 @@ mod tests {
         for (name, endpoint, region, expected) in [
             ("a-1", None, None, Some("https://a-1.s3.us-east-1.amazonaws.com/")),
             ("a.b", None, Some("eu-west-1"), Some("https://s3.eu-west-1.amazonaws.com/a.b/")),
+            ("a", None, Some("cn-north-1"), Some("https://a.s3.cn-north-1.amazonaws.com.cn/")),
+            ("a", None, Some("eusc-de-east-1"), Some("https://a.s3.eusc-de-east-1.amazonaws.eu/")),
             ("a", Some("http://key:secret@host:9000"), None, Some("http://host:9000/a/")),
             ("a", Some("host:9000"), None, None),
             ("a", None, Some("example.org/"), None),
