@@ -16,9 +16,10 @@ const AS_ROOT: &str = r#"[ "$(id -u)" = 0 ] || set -- sudo -n "$@"; exec "$@""#;
 const ERROR_LINE_COUNT_MAX: usize = 4;
 /// The errors of `ssh` and `sudo` when a live machine refuses the operator, with the remedies. The
 /// exit code of `ssh` is the same as for a dead machine.
-const REFUSALS: [(&str, &str); 3] = [
+const REFUSALS: [(&str, &str); 4] = [
     ("Host key verification failed", "connect once with `ssh`, and check the machine's host key"),
     ("Permission denied (", "`ssh` must log in without a question: add your key to its agent"),
+    ("Too many authentication failures", "name your key with `IdentityFile` and `IdentitiesOnly`"),
     ("sudo: ", "log in as root, or as a user whose `sudo` needs no password"),
 ];
 
@@ -38,6 +39,10 @@ pub(super) fn command_within(
     command.args(["-T", "-oBatchMode=yes", "-oServerAliveInterval=5"]);
     // As for scp, the parts of the configuration that are meant for a login do not apply.
     command.args(["-oRemoteCommand=none", "-oClearAllForwardings=yes", "-oPermitLocalCommand=no"]);
+    // Other sessions must not share this connection, because they would end with this process.
+    command.arg("-oControlMaster=no");
+    // A configured `QUIET` would hide the messages of `REFUSALS`.
+    command.arg("-oLogLevel=INFO");
     command.arg(format!("-oConnectTimeout={connect_seconds}"));
     command.args(["--", host.as_str(), &remote_line(script, arguments)]);
     command
@@ -149,6 +154,20 @@ mod tests {
         let output = Command::new("sh").args(["-c", &line]).output().unwrap();
         let expected: String = arguments.map(|argument| format!("<{argument}>")).concat();
         assert_eq!(String::from_utf8(output.stdout).unwrap(), expected);
+    }
+
+    #[test]
+    fn refusals_differ_from_dead_machines() {
+        for (stderr, is_refusal) in [
+            ("Host key verification failed.", true),
+            ("root@a: Permission denied (publickey,password).", true),
+            ("Received disconnect from ::1 port 22:2: Too many authentication failures", true),
+            ("sudo: a password is required", true),
+            ("ssh: connect to host a port 22: Permission denied", false),
+            ("ssh: connect to host a port 22: Connection timed out", false),
+        ] {
+            assert_eq!(remedy_for_refusal(stderr).is_some(), is_refusal, "{stderr}");
+        }
     }
 
     #[test]
