@@ -25,7 +25,8 @@ pub(super) const SHORT_SILENCE: Duration = Duration::from_secs(40);
 const LONG_SILENCE: Duration = Duration::from_secs(600);
 
 /// Runs the program of the unpacked package `$2`. Without one, it prefers the installed program.
-const LAUNCH: &str = r#"if [ -n "$2" ]; then set -- "$1/$2/usr/bin/blockraft"; else set -- /usr/bin/blockraft "$1"/*/usr/bin/blockraft; fi; for p; do "$p" cluster machine --help >/dev/null 2>&1 && exec "$p" cluster machine serve; done; echo '"NoProgram"'"#;
+/// It begins with a line break, because a login script's text may lack one.
+const LAUNCH: &str = r#"echo; if [ -n "$2" ]; then set -- "$1/$2/usr/bin/blockraft"; else set -- /usr/bin/blockraft "$1"/*/usr/bin/blockraft; fi; for p; do "$p" cluster machine --help >/dev/null 2>&1 && exec "$p" cluster machine serve; done; echo '"NoProgram"'"#;
 /// Unpacks the package on standard input, whose hash is `$2`. Its folder appears only when whole.
 const UNPACK: &str = r#"set -e; umask 022; mkdir -p "$1"; t=$(mktemp -d "$1/.upload-XXXXXX"); trap 'rm -rf "$t"' EXIT; cat >"$t/blockraft.deb"; echo "$2  $t/blockraft.deb" | sha256sum --check --quiet >&2; dpkg-deb -x "$t/blockraft.deb" "$t"; chmod 755 "$t"; [ -e "$1/$2" ] || mv -T "$t" "$1/$2""#;
 
@@ -214,5 +215,20 @@ impl From<CallError> for anyhow::Error {
             CallError::Failed(reason) => anyhow!(reason),
             CallError::Lost(disconnection) => anyhow!("{disconnection}"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::process::Command;
+
+    #[test]
+    fn first_response_has_its_own_line_after_a_login_script() {
+        let cache = tempfile::tempdir().unwrap();
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &format!("printf 'no line break'; {LAUNCH}"), "sh"]);
+        let output = shell.arg(cache.path()).arg("hash").output().unwrap();
+        assert_eq!(String::from_utf8(output.stdout).unwrap(), "no line break\n\"NoProgram\"\n");
     }
 }
