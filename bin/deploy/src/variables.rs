@@ -8,8 +8,7 @@ pub(crate) type Variables = BTreeMap<String, String>;
 /// Reads lines of the form `NAME=value`, and ignores all others, as systemd does.
 pub(crate) fn parse_variables(text: &str) -> Variables {
     let mut variables = Variables::new();
-    for line in text.lines().map(str::trim) {
-        let line = line.strip_prefix("export ").unwrap_or(line);
+    for line in text.lines() {
         if let Some((name, value)) = line.split_once('=')
             && is_variable_name(name.trim())
         {
@@ -17,6 +16,12 @@ pub(crate) fn parse_variables(text: &str) -> Variables {
         }
     }
     variables
+}
+
+/// Reads a file that was written for a shell, so its lines may also begin with `export`.
+pub(crate) fn parse_shell_variables(text: &str) -> Variables {
+    let lines = text.lines().map(str::trim);
+    lines.flat_map(|line| parse_variables(line.strip_prefix("export ").unwrap_or(line))).collect()
 }
 
 /// Returns one line for each variable. A value must not contain a line break.
@@ -59,6 +64,13 @@ fn unquote(value: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_shell_reads_exported_variables() {
+        let text = " export A=1\n B=2\r\n#C=3\n";
+        assert_eq!(format_variables(&parse_variables(text)), "B=2\n");
+        assert_eq!(format_variables(&parse_shell_variables(text)), "A=1\nB=2\n");
+    }
 
     #[test]
     fn values_stay_text() {

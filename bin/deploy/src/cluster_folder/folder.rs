@@ -14,7 +14,7 @@ use super::{
 use crate::{
     bundle::{FIREWALL_FILE, GENESIS_FILE, HAPROXY_FILE, IDENTITY_FILE, MachineBundle},
     certificates::{self, AUTO_CERT_VALIDITY_DAYS, CertificateAuthority},
-    variables::{Variables, parse_variables},
+    variables::{Variables, parse_shell_variables},
 };
 use alloy_primitives::{B256, Keccak256, hex, keccak256};
 use anyhow::{Context, bail, ensure};
@@ -167,7 +167,7 @@ impl ClusterFolder {
         let Some(file) = backup.and_then(|backup| backup.credentials.as_ref()) else {
             return Ok(None);
         };
-        let variables = parse_variables(&self.read_named_file(file)?);
+        let variables = parse_shell_variables(&self.read_named_file(file)?);
         ensure!(
             !variables.is_empty() && variables.keys().all(|name| name.starts_with("AWS_")),
             "{} must have only lines such as AWS_ACCESS_KEY_ID=..",
