@@ -18,7 +18,7 @@ pub(super) fn haproxy_config(inventory: &ClusterInventory, balancer: &KnownMachi
         "# HAProxy before the forwarders: a client stays at one while that is ready.\n".to_owned();
     for line in HAPROXY_TEMPLATE.lines().skip_while(|line| line.starts_with('#')) {
         if line == "global" {
-            text += "global\n  user haproxy\n";
+            text += "global\n  user haproxy\n  group haproxy\n";
         } else if line == "  bind 127.0.0.1:9545" {
             text += &bind_line(inventory, balancer);
         } else if line.starts_with("  use_backend last_ones") {
