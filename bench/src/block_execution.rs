@@ -13,7 +13,6 @@ mod synthetic_blocks;
 
 use crate::performance_targets::ThresholdReport;
 #[cfg(target_os = "linux")]
-use anyhow::Context;
 use blockraft_harness::stdout::BenchOutputFormat;
 use clap::{Args, ValueEnum};
 use std::path::PathBuf;
@@ -61,18 +60,9 @@ enum ExecutionBenchSection {
 /// A function that measures one group of report rows, given the number of repetitions.
 type MeasureBenchSectionFn = fn(usize, &mut ThresholdReport) -> anyhow::Result<()>;
 
-/// Disables transparent huge pages for the execution engine and the revm baseline, as a serving
-/// node does.
-fn disable_transparent_huge_pages() -> anyhow::Result<()> {
-    #[cfg(target_os = "linux")]
-    nix::sys::prctl::set_thp_disable(true).context("cannot disable transparent huge pages")?;
-    Ok(())
-}
-
 /// Runs the execution engine benchmark and prints its report. Returns `false` if a row misses its
 /// required bound.
 pub(crate) fn run(args: &ExecutionBenchArgs, format: BenchOutputFormat) -> anyhow::Result<bool> {
-    disable_transparent_huge_pages()?;
     let mut report = ThresholdReport::default();
     let repeats = args.repeats as usize;
     let is_selected = |group| args.only.is_empty() || args.only.contains(&group);

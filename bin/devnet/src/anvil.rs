@@ -17,7 +17,7 @@ use alloy_signer_local::coins_bip39::{English, Mnemonic};
 use anyhow::Context;
 use blockraft_genesis::ClusterGenesis;
 use blockraft_host::{
-    huge_pages, output_file,
+    output_file,
     ports::{self, locally_reachable_address},
     runtimes::{create_runtime, create_standalone_runtime, install_budget},
     signals, version,
@@ -61,7 +61,6 @@ pub fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<ExitCode
     for note in args.other.check_supported()? {
         terminal_output::print_progress(&note);
     }
-    huge_pages::disable_transparent_huge_pages();
     install_budget(args.resources.budget())?;
     let local_addr = SocketAddr::new(
         *args.host.first().context("--host does not specify an address")?,

@@ -13,7 +13,6 @@ use crate::{
     team_key, tx_block_printer,
 };
 use blockraft_host::{
-    huge_pages,
     ports::{self, locally_reachable_address},
     runtimes::{create_runtime, create_standalone_runtime, install_budget},
     signals,
@@ -43,7 +42,6 @@ pub fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result<ExitCo
     }
     args.shared.key.open_test_methods |= args.chain.datadir.is_none();
     let mut node_args = NodeArgs::for_development(&args.shared, &args.chain, args.host)?;
-    huge_pages::disable_transparent_huge_pages();
     install_budget(args.chain.resources.budget())?;
     let rpc_addr = SocketAddr::new(args.host, args.port);
     ports::check_port_is_free(rpc_addr, "--port")?;

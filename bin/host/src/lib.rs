@@ -11,7 +11,6 @@ pub mod datadir;
 pub mod datadir_owner;
 pub mod genesis_reader;
 pub mod host_address;
-pub mod huge_pages;
 pub mod network_names;
 pub mod output_file;
 pub mod ports;

@@ -7,7 +7,6 @@ use blockraft_genesis::{ClusterGenesis, GenesisError};
 use blockraft_host::{
     datadir::retry_while_locked,
     genesis_reader::{check_genesis_json_keys, read_genesis, read_given_genesis},
-    huge_pages,
 };
 use blockraft_input::read_file_text;
 use blockraft_options::{
@@ -37,7 +36,6 @@ const IN_MEMORY_GENESIS_BYTES_MAX: u64 = 4 << 20;
 pub fn run(args: InitDatadirArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let InitDatadirArgs { genesis: file, state_dump, header, datadir, node_id, cluster_name } =
         args;
-    huge_pages::disable_transparent_huge_pages();
     let genesis = match state_dump.zip(header) {
         None => {
             let check = |genesis| check_unless_initialised(&datadir, genesis);

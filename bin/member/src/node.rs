@@ -7,8 +7,8 @@ use crate::{
 use anyhow::Context;
 use blockraft_genesis::ClusterGenesis;
 use blockraft_host::{
-    datadir, datadir_owner::DatadirOwnerGuard, huge_pages, ports, running_program, runtimes,
-    signals, thread_count, version,
+    datadir, datadir_owner::DatadirOwnerGuard, ports, running_program, runtimes, signals,
+    thread_count, version,
 };
 use blockraft_launch::{LaunchedNode, NodeConfig, RpcOptions, RpcRuntime};
 use blockraft_node::{
@@ -57,7 +57,6 @@ pub fn run(
     let _owner = args.datadir.as_deref().and_then(DatadirOwnerGuard::for_datadir);
     logging::set_json_format(args.log_json);
     logging::start_logging();
-    huge_pages::disable_transparent_huge_pages();
     runtimes::install_budget(args.resources.budget())?;
     let exit_with_parent = args.exit_with_parent;
     let artifact_roots = args.shared.artifacts.take();

@@ -60,9 +60,8 @@ struct MemoryProbe {
 
 impl MemoryProbe {
     fn start(home: &Path, command_line: &str) -> Self {
-        // Memory that an earlier request has freed would hide the growth of a later one. Huge
-        // pages would add megabytes to it, depending on the kernel and on the thread that runs.
-        let variables = [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_ALLOW_THP", "0")];
+        // Memory that an earlier request has freed would hide the growth of a later one.
+        let variables = [("MIMALLOC_PURGE_DELAY", "0")];
         let node = start_node_with_env(home, command_line, &variables);
         Self { node, failures: Vec::new() }
     }
@@ -125,6 +124,15 @@ fn start_fork(home: &Path) -> (TestNode, MemoryProbe) {
     let fork = MemoryProbe::start(home, &format!("anvil --fork-url {}", upstream.url));
     fork.node.deploy_estimated("00");
     (upstream, fork)
+}
+
+#[test]
+fn node_gets_no_transparent_huge_pages() {
+    let home = tempfile::tempdir().unwrap();
+    let node = start_node(home.path(), "anvil");
+    let usage = fs::read_to_string(format!("/proc/{}/smaps_rollup", node.process.id())).unwrap();
+    let size = usage.lines().find_map(|line| line.strip_prefix("AnonHugePages:")).unwrap();
+    assert_eq!(size.trim(), "0 kB");
 }
 
 #[test]
