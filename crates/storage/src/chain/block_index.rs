@@ -14,7 +14,7 @@ use super::{
 use crate::{BlockSearchOrder, StorageError};
 use alloy_primitives::B256;
 use blockraft_primitives::limits::BLOCK_INDEX_CACHE_BYTES_MAX;
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockWriteGuard};
 use std::{
     collections::{BTreeSet, VecDeque},
     ops::Range,
@@ -198,6 +198,8 @@ impl BlockSearchIndex {
             for posting in postings {
                 state.unsealed_postings.remove(posting);
             }
+            // After a plain unlock, the next batch could take the lock before a waiting reader.
+            RwLockWriteGuard::unlock_fair(state);
         }
     }
 
