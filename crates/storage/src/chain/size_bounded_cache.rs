@@ -7,8 +7,6 @@ use std::{fmt, hash::Hash, sync::Arc};
 const HOT_ENTRY_SHARE: f64 = 0.75;
 /// The memory of an entry apart from its value: key, links and allocation headers.
 const ENTRY_OVERHEAD_BYTES: usize = 192;
-/// The expected number of entries. It only sizes the list of recently evicted keys.
-const ENTRY_COUNT_EXPECTED: usize = 1024;
 
 /// A cache that is bounded by the estimated memory of its values. It may exceed the limit by one
 /// oversized value, so that repeated reads of a huge block stay cheap.
@@ -37,7 +35,6 @@ impl<K: Clone + Eq + Hash, V> BoundedCache<K, V> {
         // Each shard has its own limit, which large values would exceed.
         let options = OptionsBuilder::new()
             .shards(1)
-            .estimated_items_capacity(ENTRY_COUNT_EXPECTED)
             .weight_capacity(bytes_max as u64)
             .hot_allocation(HOT_ENTRY_SHARE)
             .build()
