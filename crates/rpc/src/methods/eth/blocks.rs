@@ -21,7 +21,7 @@ use blockraft_primitives::SealedBlock;
 use blockraft_storage::TransactionSelector;
 use jsonrpsee::types::Params;
 use serde::Serialize;
-use serde_json::{Map, Value, value::RawValue};
+use serde_json::{Value, value::RawValue};
 
 /// The maximum RLP size of a head block whose JSON is cached with its transactions.
 const CACHED_FULL_BLOCK_BYTES_MAX: u64 = 512 * 1024;
@@ -99,7 +99,7 @@ enum BlockResponse {
     /// The pending block, which has `null` in fields where alloy's type does not allow it.
     Unsealed {
         #[serde(flatten)]
-        fields: Map<String, Value>,
+        fields: Value,
         transactions: BlockTransactions<RpcTransaction>,
     },
 }
@@ -151,7 +151,7 @@ fn get_header_by_number(api: &RpcApi, (tag,): (BlockNumberOrTag,)) -> RpcResult<
         return Ok(Some(if api.rules.seals_pending_block {
             to_json_value(&RpcHeader { hash: header.inner.hash_slow(), ..header })?
         } else {
-            to_unsealed_fields(&header)?.into()
+            to_unsealed_fields(&header)?
         }));
     }
     api.header(tag.into())?
@@ -232,10 +232,11 @@ fn pending_block_response(api: &RpcApi, full: bool) -> RpcResult<BlockResponse> 
 }
 
 /// Returns the fields of a pending block or header. As in geth, hash, nonce and miner are `null`.
-fn to_unsealed_fields(block: &impl Serialize) -> RpcResult<Map<String, Value>> {
-    let mut fields: Map<_, _> =
-        serde_json::from_value(to_json_value(block)?).map_err(RpcError::internal)?;
-    fields.extend(["hash", "nonce", "miner"].map(|name| (name.to_owned(), Value::Null)));
+fn to_unsealed_fields(block: &impl Serialize) -> RpcResult<Value> {
+    let mut fields = to_json_value(block)?;
+    for name in ["hash", "nonce", "miner"] {
+        fields[name] = Value::Null;
+    }
     Ok(fields)
 }
 

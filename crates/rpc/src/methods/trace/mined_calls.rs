@@ -14,7 +14,10 @@ use crate::{
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
 use alloy_rpc_types_trace::parity::TransactionTrace;
-use blockraft_primitives::{SealedBlock, Transaction, limits::RPC_CALL_TRACE_CACHE_BYTES_MAX};
+use blockraft_primitives::{
+    SealedBlock, Transaction,
+    limits::{RPC_CALL_TRACE_CACHE_BYTES_MAX, RPC_TRACE_BYTES_MAX},
+};
 use blockraft_storage::{ChainHistoryEpoch, budgeted_cache_bytes};
 use revm::{DatabaseCommit, state::EvmState};
 use revm_inspectors::tracing::{TracingInspector, TracingInspectorConfig};
@@ -23,6 +26,9 @@ use std::sync::Arc;
 /// The memory of a cached call beside its type and its data: the allocations of its trace address,
 /// input and output.
 const CALL_OVERHEAD_BYTES: usize = 128;
+
+// Cached calls are not deducted from a response's budget, because all of them together fit into it.
+const _: () = assert!(RPC_CALL_TRACE_CACHE_BYTES_MAX <= RPC_TRACE_BYTES_MAX);
 
 /// Finds the calls of one block's transactions for one response.
 pub(crate) struct BlockCallTracer<'a> {
