@@ -146,7 +146,9 @@ fn run_save(
         node_number_from_raft_id(blockraft_storage::read_datadir_identity(datadir)?.node_id);
     let text = format!(
         "{} has {}, {written_bytes} bytes were written\n\n\
-         {advice}to start a new cluster from it, on ONE machine, with the addresses at which others reach that machine:\n  \
+         {advice}to restore it on the machines of a cluster's folder:\n  \
+         blockraft cluster restore --dir FOLDER {argument}\n\n\
+         to start a new cluster from it by hand, on ONE machine, with the addresses at which others reach that machine:\n  \
          blockraft snapshot restore {argument} --datadir NEW-DATADIR \\\n    \
          --member {number}=RAFT-HOST:PORT/RPC-HOST:PORT",
         name.display(),
