@@ -56,7 +56,7 @@ const COMMANDS: &[(&str, ReadmeCommandMode)] = &[
     ),
     (
         "sudo target/release/blockraft-bench large-state ",
-        ReadmeCommandMode::Parse("takes over ten minutes, and needs root"),
+        ReadmeCommandMode::Parse("takes over ten minutes; the stage `load` of CI runs a small one"),
     ),
     ("blockraft-bench compare-anvil ", ReadmeCommandMode::Parse("needs anvil from the network")),
     (
