@@ -4,7 +4,7 @@ use super::block_workloads::{BlockWorkload, BlockWorkloadBuilder};
 use crate::performance_targets::{NO_BOUNDS, ThresholdReport, lower_bounds, upper_bounds};
 use alloy_eips::eip7002::WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS;
 use alloy_evm::EvmEnv;
-use alloy_primitives::{Address, B256, Bytes, U256};
+use alloy_primitives::{Address, B256, Bytes, U256, map::U256Set};
 use anyhow::{Context, ensure};
 use blockraft_execution::{
     ExecutedBlock, ExecutionOptions, ParallelExecutionResult, RevmBaselineOutput,
@@ -209,8 +209,12 @@ impl StateReader for TimingStateReader<'_> {
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         self.state.storage(address, slot)
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.state.has_storage(address)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        self.state.has_storage_except(address, cleared)
     }
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.state.code(code_hash)

@@ -627,10 +627,10 @@ pub fn account_edits_to_diff(
     let destroyed: BTreeSet<_> =
         edits.iter().filter(|edit| edit.is_destroyed).map(|edit| edit.address).collect();
     let change = |(address, (account, storage)): (Address, (Account, BTreeMap<U256, U256>))| {
-        let keeps_storage = preserved.contains(&address)
-            || storage.values().any(|value| !value.is_zero())
-            || state.has_storage(address)?;
-        let is_deleted = account.is_empty() && (!keeps_storage || destroyed.contains(&address));
+        let keeps_storage =
+            preserved.contains(&address) || storage.values().any(|value| !value.is_zero());
+        let is_deleted = account.is_empty()
+            && (destroyed.contains(&address) || !(keeps_storage || state.has_storage(address)?));
         let storage = storage.into_iter().map(|(slot, value)| SlotChange { slot, value });
         Ok(AccountDiff {
             address,

@@ -8,7 +8,9 @@
 use crate::{
     Account, AccountChange, AccountDiff, SlotChange, StateDiff, StateReadError, StateReader,
 };
-use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, address, keccak256};
+use alloy_primitives::{
+    Address, B256, Bytes, KECCAK256_EMPTY, U256, address, keccak256, map::U256Set,
+};
 use alloy_rlp::{RlpDecodable, RlpEncodable};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -89,8 +91,12 @@ impl<L: StateReader, B: StateReader> StateReader for ForkedState<L, B> {
         if is_local { Ok(local) } else { self.base.storage(address, slot) }
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.local_changes.has_storage(address)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        self.local_changes.has_storage_except(address, cleared)
     }
 
     /// Returns contract code, from the remote chain's state first, because the local state reports

@@ -3,7 +3,7 @@
 use crate::{Account, AccountChange, AccountDiff, StateDiff};
 use alloy_primitives::{
     Address, B256, Bytes, U256, keccak256,
-    map::{AddressMap, B256Map, HashMap, U256Map},
+    map::{AddressMap, B256Map, HashMap, U256Map, U256Set},
 };
 use std::{ops::Deref, sync::Arc};
 
@@ -53,10 +53,17 @@ pub trait StateReader: Send + Sync {
     }
     /// Returns the value of a storage slot; zero if it is not set.
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError>;
-    /// Returns whether an account without nonce and code has storage, which forbids creating a
-    /// contract at its address (EIP-7610). For other accounts the result is unreliable: slots that
-    /// became zero may still count.
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError>;
+    /// Returns whether an account has a slot that is not zero. That forbids creating a contract at
+    /// its address (EIP-7610).
+    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
+        self.has_storage_except(address, &U256Set::default())
+    }
+    /// Like [`Self::has_storage`], but ignores the slots that later changes have `cleared`.
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError>;
     /// Returns the contract code with this hash.
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError>;
     /// Returns the hash of an ancestor block (BLOCKHASH); zero if there is none.
@@ -87,8 +94,12 @@ impl<P: Deref<Target: StateReader> + Send + Sync> StateReader for P {
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         (**self).storage(address, slot)
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        (**self).has_storage(address)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        (**self).has_storage_except(address, cleared)
     }
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         (**self).code(code_hash)
@@ -180,15 +191,22 @@ impl StateDiffIndex {
         })
     }
 
-    /// Returns whether the account has storage, or `None` if the diff does not determine it. See
-    /// [`StateReader::has_storage`].
-    pub fn has_storage(&self, address: &Address) -> Option<bool> {
-        // A newer layer may have cleared a slot.
-        let is_set = |slot: &U256| self.storage(address, slot) != Some(U256::ZERO);
-        self.account_changes(address).find_map(|layer| {
-            let has_nonzero_slot = layer.storage.keys().any(is_set);
-            (has_nonzero_slot || layer.storage_wiped).then_some(has_nonzero_slot)
-        })
+    /// Returns [`StateReader::has_storage_except`], or `None` if the diff does not determine it.
+    /// The slots that the diff clears are added to `cleared`.
+    pub fn has_storage_except(&self, address: &Address, cleared: &mut U256Set) -> Option<bool> {
+        for layer in self.account_changes(address) {
+            for (slot, value) in &layer.storage {
+                if value.is_zero() {
+                    cleared.insert(*slot);
+                } else if !cleared.contains(slot) {
+                    return Some(true);
+                }
+            }
+            if layer.storage_wiped {
+                return Some(false);
+            }
+        }
+        None
     }
 
     /// Returns the code with this hash, if the diff added it.
@@ -217,7 +235,7 @@ pub struct LayeredState<S> {
 }
 
 impl<S> LayeredState<S> {
-    fn find_in_layers<T>(&self, read: impl Fn(&StateDiffIndex) -> Option<T>) -> Option<T> {
+    fn find_in_layers<T>(&self, mut read: impl FnMut(&StateDiffIndex) -> Option<T>) -> Option<T> {
         self.layers.iter().rev().find_map(|layer| read(&layer.diff))
     }
 }
@@ -236,9 +254,14 @@ impl<S: StateReader> StateReader for LayeredState<S> {
         let known = self.find_in_layers(|diff| diff.storage(&address, &slot));
         known.map_or_else(|| self.base.storage(address, slot), Ok)
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        let known = self.find_in_layers(|diff| diff.has_storage(&address));
-        known.map_or_else(|| self.base.has_storage(address), Ok)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        let mut cleared = cleared.clone();
+        let known = self.find_in_layers(|diff| diff.has_storage_except(&address, &mut cleared));
+        known.map_or_else(|| self.base.has_storage_except(address, &cleared), Ok)
     }
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         let known = self.find_in_layers(|diff| diff.code(&code_hash).cloned());
@@ -307,8 +330,15 @@ impl StateReader for MemoryState {
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         Ok(self.storage.get(&address).and_then(|s| s.get(&slot)).copied().unwrap_or_default())
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        Ok(self.storage.get(&address).is_some_and(|slots| !slots.is_empty()))
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        Ok(self
+            .storage
+            .get(&address)
+            .is_some_and(|slots| slots.keys().any(|slot| !cleared.contains(slot))))
     }
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         Ok(self.codes.get(&code_hash).cloned().unwrap_or_default())

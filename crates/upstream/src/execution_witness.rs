@@ -2,7 +2,10 @@
 //! alloy's trie, so it also cross-checks this project's trie.
 
 use alloy_consensus::Header;
-use alloy_primitives::{Address, B256, Bytes, U256, keccak256, map::B256Map};
+use alloy_primitives::{
+    Address, B256, Bytes, U256, keccak256,
+    map::{B256Map, U256Set},
+};
 use alloy_rlp::{Decodable, decode_exact};
 use alloy_trie::{
     EMPTY_ROOT_HASH, HashBuilder, Nibbles, TrieAccount,
@@ -224,7 +227,8 @@ impl StateReader for ExecutionWitnessState {
             .map_or(Ok(U256::ZERO), decode_witness_rlp)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
+    /// A witness cannot list slots. Outside development chains, only accounts with code clear any.
+    fn has_storage_except(&self, address: Address, _: &U256Set) -> Result<bool, StateReadError> {
         Ok(self.account_leaf(address)?.is_some_and(|leaf| leaf.storage_root != EMPTY_ROOT_HASH))
     }
 

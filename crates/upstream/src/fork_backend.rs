@@ -13,7 +13,10 @@ use crate::{
     UpstreamError, UpstreamRetryPolicy, UpstreamStateKey, call_rate_limit,
     state_cache::UpstreamValueCache, state_fetcher::UpstreamStateFetcher,
 };
-use alloy_primitives::{Address, B256, Bytes, U256, map::HashMap};
+use alloy_primitives::{
+    Address, B256, Bytes, U256,
+    map::{HashMap, U256Set},
+};
 use arc_swap::ArcSwap;
 use blockraft_primitives::{
     Account, ForkBaseValue, StateReadError, StateReader, limits::FORK_RESPONSE_CACHE_BYTES_MAX,
@@ -444,7 +447,7 @@ impl StateReader for ForkBackend {
 
     /// Always returns `false`: JSON-RPC cannot report this, so an account without nonce and code is
     /// assumed to have no storage.
-    fn has_storage(&self, _: Address) -> Result<bool, StateReadError> {
+    fn has_storage_except(&self, _: Address, _: &U256Set) -> Result<bool, StateReadError> {
         Ok(false)
     }
 

@@ -10,7 +10,7 @@
 //! times the calls for confirmed ones.
 
 use crate::{ForkBackend, UpstreamStateKey};
-use alloy_primitives::{Address, B256, Bytes, U256};
+use alloy_primitives::{Address, B256, Bytes, U256, map::U256Set};
 use blockraft_primitives::{
     Account, StateReadError, StateReader, limits::FORK_PREFETCH_KEY_COUNT_MAX,
 };
@@ -181,8 +181,12 @@ impl StateReader for SpeculativeForkStateReader {
         self.known_or_guess(UpstreamStateKey::Slot(address, slot), known)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.backend.has_storage(address)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        self.backend.has_storage_except(address, cleared)
     }
 
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {

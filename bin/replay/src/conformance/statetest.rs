@@ -7,7 +7,7 @@ use crate::conformance::fixtures::{
 use alloy_consensus::Header;
 use alloy_genesis::Genesis;
 use alloy_hardforks::EthereumHardforks;
-use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
+use alloy_primitives::{Address, B256, Bytes, U256, keccak256, map::U256Set};
 use anyhow::{Context, bail, ensure};
 use blockraft_genesis::{ClusterGenesis, GenesisError};
 use blockraft_host::text_file;
@@ -230,8 +230,12 @@ impl StateReader for StateTestPreState {
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         self.0.storage(address, slot)
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.0.has_storage(address)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        self.0.has_storage_except(address, cleared)
     }
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.0.code(code_hash)

@@ -1,6 +1,6 @@
 //! The state on which one block runs, limited to what that block reads.
 
-use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
+use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256, map::U256Set};
 use anyhow::ensure;
 use blockraft_input::parse_json_value;
 use blockraft_primitives::{Account, MemoryState, StateReadError, StateReader};
@@ -95,8 +95,12 @@ impl<S: StateReader> StateReader for PreStateRecorder<S> {
         Ok(value)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.state.has_storage(address)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        self.state.has_storage_except(address, cleared)
     }
 
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
@@ -190,8 +194,12 @@ impl StateReader for BlockPreState {
         self.state.storage(address, slot)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.state.has_storage(address)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        self.state.has_storage_except(address, cleared)
     }
 
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {

@@ -5,7 +5,7 @@ use crate::BlockBuildInput;
 use alloy_consensus::Header;
 use alloy_eips::{eip2935, eip4788};
 use alloy_hardforks::EthereumHardforks;
-use alloy_primitives::{Address, B256, Bytes, U256};
+use alloy_primitives::{Address, B256, Bytes, U256, map::U256Set};
 use blockraft_primitives::{Account, ChainSpec, StateReadError, StateReader};
 
 /// Number of slots in the ring buffer of each system contract (EIP-2935, EIP-4788).
@@ -87,8 +87,12 @@ impl<S: StateReader> StateReader for SystemSlotSkippingReader<S> {
         }
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.state.has_storage(address)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        self.state.has_storage_except(address, cleared)
     }
 
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {

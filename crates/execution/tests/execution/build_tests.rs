@@ -11,6 +11,7 @@ use alloy_eips::{
 };
 use alloy_primitives::{
     Address, B256, Bloom, Bytes, KECCAK256_EMPTY, TxKind, U256, address, bytes, keccak256,
+    map::U256Set,
 };
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
@@ -424,8 +425,12 @@ impl StateReader for PanickingStateReader {
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         self.0.storage(address, slot)
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.0.has_storage(address)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        self.0.has_storage_except(address, cleared)
     }
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.0.code(code_hash)
@@ -476,8 +481,12 @@ impl StateReader for FailingStateReader {
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         self.0.storage(address, slot)
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.0.has_storage(address)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        self.0.has_storage_except(address, cleared)
     }
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.0.code(code_hash)

@@ -7,7 +7,7 @@ use crate::{
     parallel_tests::{options_with_outcomes, remote_outcomes_for, round_robin_outcomes},
 };
 use alloy_consensus::{Header, TxEip1559};
-use alloy_primitives::{Address, B256, Bytes, U256, bytes};
+use alloy_primitives::{Address, B256, Bytes, U256, bytes, map::U256Set};
 use blockraft_execution::{
     BlockBuildInput, BlockExecutionInput, SpeculativeTxOutcome, build_block, build_block_parallel,
     execute_block, execute_block_parallel, next_block_header,
@@ -169,8 +169,12 @@ impl StateReader for FailOnceStateReader<'_> {
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         self.read(|state| state.storage(address, slot))
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.read(|state| state.has_storage(address))
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        self.read(|state| state.has_storage_except(address, cleared))
     }
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.read(|state| state.code(code_hash))

@@ -7,7 +7,7 @@ use crate::{
     parallel_tests::{options_with_outcomes, remote_outcomes_for},
 };
 use alloy_consensus::TxEip1559;
-use alloy_primitives::{Address, B256, Bytes, U256, address, bytes};
+use alloy_primitives::{Address, B256, Bytes, U256, address, bytes, map::U256Set};
 use blockraft_execution::{
     BlockBuildInput, ExecutionDeadline, ExecutionError, ExecutionOptions, TxTimeoutWatchdog,
     build_block, build_block_parallel, execute_block_parallel,
@@ -45,8 +45,12 @@ impl StateReader for WatchdogTickingState<'_> {
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateReadError> {
         self.state.storage(address, slot)
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.state.has_storage(address)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        self.state.has_storage_except(address, cleared)
     }
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.state.code(code_hash)
@@ -229,8 +233,12 @@ impl StateReader for ReadCountingState {
         }
         self.state.storage(address, slot)
     }
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.state.has_storage(address)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        self.state.has_storage_except(address, cleared)
     }
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
         self.state.code(code_hash)

@@ -7,7 +7,7 @@ use crate::{
     parallel_tests::{check_parallel_execution, options_with_outcomes, round_robin_outcomes},
 };
 use alloy_consensus::TxEip1559;
-use alloy_primitives::{Address, B256, Bytes, TxKind, U256, bytes};
+use alloy_primitives::{Address, B256, Bytes, TxKind, U256, bytes, map::U256Set};
 use blockraft_execution::execute_block_parallel;
 use blockraft_primitives::{Account, MemoryState, StateReadError, StateReader};
 use rand::{SeedableRng, rngs::SmallRng};
@@ -45,8 +45,12 @@ impl StateReader for RendezvousStateReader<'_> {
         self.state.storage(address, slot)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.state.has_storage(address)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        self.state.has_storage_except(address, cleared)
     }
 
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {

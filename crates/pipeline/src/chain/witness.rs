@@ -3,7 +3,7 @@
 
 use super::ReplicatedChain;
 use crate::error::ChainError;
-use alloy_primitives::{Address, B256, Bytes, U256};
+use alloy_primitives::{Address, B256, Bytes, U256, map::U256Set};
 use blockraft_api::ExecutionWitness;
 use blockraft_execution::execute_block;
 use blockraft_primitives::{Account, SealedBlock, StateReadError, StateReader};
@@ -77,9 +77,13 @@ impl StateReader for RecordingStateReader {
         self.view.storage(address, slot)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
         self.reads.lock().accounts.entry(address).or_default();
-        self.view.has_storage(address)
+        self.view.has_storage_except(address, cleared)
     }
 
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {

@@ -6,7 +6,7 @@
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{
     Address, B256, Bytes, U256,
-    map::{AddressMap, AddressSet},
+    map::{AddressMap, AddressSet, U256Set},
 };
 use blockraft_primitives::{Account, StateReadError, StateReader, Transaction};
 use rayon::{ThreadPool, prelude::*};
@@ -58,8 +58,12 @@ impl<S: StateReader> StateReader for PrefetchedStateReader<S> {
         self.state.storage(address, slot)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.state.has_storage(address)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        self.state.has_storage_except(address, cleared)
     }
 
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {

@@ -6,7 +6,7 @@
 
 use crate::{clock::Stopwatch, threads::lazy_thread_pool::LazyThreadPool};
 use alloy_consensus::Transaction as _;
-use alloy_primitives::{Address, B256, Bytes, U256};
+use alloy_primitives::{Address, B256, Bytes, U256, map::U256Set};
 use blockraft_execution::{
     BlockExecutionInput, CodeCache, ExecutionDeadline, ExecutionOptions, execute_tx_subset,
 };
@@ -233,8 +233,12 @@ impl StateReader for PlaceholderSlotReader<'_> {
         Ok(U256::ONE)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.view.has_storage(address)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        self.view.has_storage_except(address, cleared)
     }
 
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {

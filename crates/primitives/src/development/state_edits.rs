@@ -226,7 +226,7 @@ pub fn undo_empty_account_clearing(
 mod tests {
     use super::*;
     use crate::{Account, AccountDiff, SlotChange};
-    use alloy_primitives::{Address, U256};
+    use alloy_primitives::{Address, U256, map::U256Set};
 
     /// Returns a pseudo-random change of one of 4 accounts with 4 slots each.
     fn random_diff(seed: u64, step: u64) -> StateDiff {
@@ -261,7 +261,8 @@ mod tests {
                 let read = |index: &StateDiffIndex| {
                     [0, 1, 2, 3].map(Address::with_last_byte).map(|at| {
                         let slots = [0, 1, 2, 3].map(|slot| index.storage(&at, &U256::from(slot)));
-                        (index.account(&at), index.has_storage(&at), slots)
+                        let has_storage = index.has_storage_except(&at, &mut U256Set::default());
+                        (index.account(&at), has_storage, slots)
                     })
                 };
                 assert_eq!(

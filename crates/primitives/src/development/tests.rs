@@ -1,7 +1,10 @@
 //! Tests of a development chain's account edits, snapshots, resets and stored encoding.
 
 use super::*;
-use crate::{MemoryState, encode_state_diff, encode_stored_transactions};
+use crate::{
+    BlockDiffLayer, LayeredState, MemoryState, StateDiffIndex, encode_state_diff,
+    encode_stored_transactions,
+};
 use alloy_primitives::hex;
 
 const ALICE: Address = Address::repeat_byte(1);
@@ -65,6 +68,28 @@ fn dev_state_overrides_change_only_the_specified_account_fields() {
     state.storage.clear();
     state.apply(&account_edits_to_diff(&state, &nothing).unwrap());
     assert!(state.accounts.is_empty());
+}
+
+#[test]
+fn cleared_slots_do_not_count_as_storage_before_their_blocks_are_applied() {
+    let set_slot = |slot: u64, value: u64| {
+        let storage = vec![(U256::from(slot), U256::from(value))];
+        [AccountEdit { address: ALICE, storage, ..AccountEdit::default() }]
+    };
+    let mut applied = MemoryState::default();
+    for slot in [1, 2] {
+        applied.apply(&account_edits_to_diff(&applied, &set_slot(slot, 7)).unwrap());
+    }
+
+    let mut layered = LayeredState { base: applied.clone(), layers: Vec::new() };
+    for (slot, value, has_storage) in [(1, 0, true), (3, 7, true), (2, 0, true), (3, 0, false)] {
+        let diff = account_edits_to_diff(&applied, &set_slot(slot, value)).unwrap();
+        applied.apply(&diff);
+        let diff = Arc::new(StateDiffIndex::new(&diff));
+        layered.layers.push(BlockDiffLayer { diff, block: (0, B256::ZERO) });
+        assert_eq!(applied.has_storage(ALICE).unwrap(), has_storage);
+        assert_eq!(layered.has_storage(ALICE).unwrap(), has_storage, "slot {slot} = {value}");
+    }
 }
 
 #[test]

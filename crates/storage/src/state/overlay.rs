@@ -7,7 +7,7 @@
 
 use alloy_primitives::{
     Address, B256, Bytes, U256, keccak256,
-    map::{AddressMap, B256Map, U256Map},
+    map::{AddressMap, B256Map, U256Map, U256Set},
 };
 use blockraft_primitives::{Account, AccountChange, StateDiff};
 use parking_lot::RwLock;
@@ -153,18 +153,26 @@ impl StateOverlay {
         }
     }
 
-    /// Returns whether the account has storage after block `number`, or `None` if the overlay
-    /// cannot determine it.
-    pub(crate) fn has_storage(&self, address: &Address, number: u64) -> Option<bool> {
+    /// Returns whether the account has a non-zero slot outside `cleared` after block `number`, or
+    /// `None` if the overlay cannot determine it. The slots that it has cleared are added to those.
+    pub(crate) fn has_storage_except(
+        &self,
+        address: &Address,
+        cleared: &mut U256Set,
+        number: u64,
+    ) -> Option<bool> {
         let stripe = self.stripe(address).read();
         let versions = stripe.get(address)?;
         let wiped = versions.storage_wipes.iter().rev().find(|block| **block <= number);
-        let has_nonzero_slot = versions.slots.values().any(|values| {
-            values.latest_at(number).is_some_and(|(block, value)| {
-                !value.is_zero() && wiped.is_none_or(|wiped| block >= *wiped)
-            })
-        });
-        (has_nonzero_slot || wiped.is_some()).then_some(has_nonzero_slot)
+        for (slot, values) in &versions.slots {
+            let Some((block, value)) = values.latest_at(number) else { continue };
+            if value.is_zero() {
+                cleared.insert(*slot);
+            } else if wiped.is_none_or(|wiped| block >= *wiped) && !cleared.contains(slot) {
+                return Some(true);
+            }
+        }
+        wiped.map(|_| false)
     }
 
     /// Returns the contract code with this hash, if the overlay has it.
@@ -241,7 +249,8 @@ mod tests {
         for (number, diff) in &blocks {
             overlay.evict(3, diff);
             assert_eq!(overlay.storage(&CONTRACT, &SLOT, 3), None, "block {number} let go");
-            assert_eq!(overlay.has_storage(&CONTRACT, 3), None, "block {number} let go");
+            let has_storage = overlay.has_storage_except(&CONTRACT, &mut U256Set::default(), 3);
+            assert_eq!(has_storage, None, "block {number} let go");
         }
     }
 }

@@ -41,7 +41,10 @@ use crate::{
         STORAGE,
     },
 };
-use alloy_primitives::{Address, B256, Bytes, U256, keccak256, map::B256Set};
+use alloy_primitives::{
+    Address, B256, Bytes, U256, keccak256,
+    map::{B256Set, U256Set},
+};
 use blockraft_primitives::{Account, AccountDiff, StateReadError};
 pub use integrity_scan::StateRecordCounts;
 use parking_lot::{Mutex, RwLock};
@@ -308,11 +311,12 @@ impl StateShard {
         Ok(SlotValueSpan { value, first: number, last: number.max(end - 1) })
     }
 
-    /// Returns whether the account has a non-zero slot after block `number`, which must not be
-    /// above the head.
+    /// Returns whether the account has a non-zero slot outside `cleared` after block `number`,
+    /// which must not be above the head.
     pub(crate) fn has_storage_at(
         &self,
         address: &B256,
+        cleared: &U256Set,
         number: u64,
     ) -> Result<bool, StateReadError> {
         let snapshot = self.snapshot()?;
@@ -323,7 +327,13 @@ impl StateShard {
             is_historical.then_some(number),
             None,
         )?;
-        Ok(slots.next_slot(address)?.is_some())
+        let cleared: B256Set = cleared.iter().copied().map(hash_slot).collect();
+        while let Some((hashed, _)) = slots.next_slot(address)? {
+            if !cleared.contains(&hashed) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns the contract code with this hash.

@@ -20,7 +20,7 @@ use crate::{
     },
 };
 use alloy_consensus::{Header, Sealed};
-use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256};
+use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, map::U256Set};
 use blockraft_genesis::ClusterGenesis;
 use blockraft_primitives::{
     Account, AppliedLogPosition, CommittedBlock, SealedBlock, StateDiff, StateReadError,
@@ -366,17 +366,18 @@ impl GenerationDatabase {
         self.shard_of_key(&hashed).slot_at(&hashed, &crate::state::shard::hash_slot(slot), number)
     }
 
-    /// Returns whether an account has storage at a block. See [`StateReader::has_storage`].
-    pub(crate) fn has_storage(
+    /// Returns [`StateReader::has_storage_except`] at a block.
+    pub(crate) fn has_storage_except(
         &self,
         address: &Address,
+        mut cleared: U256Set,
         number: u64,
     ) -> Result<bool, StateReadError> {
-        if let Some(has_storage) = self.overlay.has_storage(address, number) {
+        if let Some(has_storage) = self.overlay.has_storage_except(address, &mut cleared, number) {
             return Ok(has_storage);
         }
         let hashed = hash_address(address);
-        self.shard_of_key(&hashed).has_storage_at(&hashed, number)
+        self.shard_of_key(&hashed).has_storage_at(&hashed, &cleared, number)
     }
 
     pub(crate) fn code(&self, hash: &B256) -> Result<Bytes, StateReadError> {

@@ -2,7 +2,7 @@
 
 use crate::store::{Store, database::GenerationDatabase, head_value_cache::BlockValues};
 use alloy_eips::eip2935;
-use alloy_primitives::{Address, B256, Bytes, U256};
+use alloy_primitives::{Address, B256, Bytes, U256, map::U256Set};
 use blockraft_keccak::keccak256_batch;
 use blockraft_primitives::{
     Account, ChainRules, ForkedState, StateDiffIndex, StateReadError, StateReader,
@@ -177,14 +177,24 @@ impl StateReader for StateView {
         self.check_not_unwound(self.read_stored(|state| state.storage(address, slot))?)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
         if self.allows_creation_over_storage {
             return Ok(false);
         }
-        if let Some(has_storage) = self.read_edits(|edits| edits.has_storage(&address)) {
+        // A slot that the edits clear counts until the next block. Whether a further edit deletes
+        // the account depends on that, and members of all releases must agree on it.
+        let edited =
+            self.read_edits(|edits| edits.has_storage_except(&address, &mut cleared.clone()));
+        if let Some(has_storage) = edited {
             return self.check_not_unwound(has_storage);
         }
-        self.check_not_unwound(self.read_stored(|state| state.has_storage(address))?)
+        self.check_not_unwound(
+            self.read_stored(|state| state.has_storage_except(address, cleared))?,
+        )
     }
 
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {
@@ -220,8 +230,12 @@ impl StateReader for StoredStateReader<'_> {
         Ok(span?.value)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.database.has_storage(&address, self.number)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        self.database.has_storage_except(&address, cleared.clone(), self.number)
     }
 
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {

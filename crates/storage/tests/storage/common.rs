@@ -349,9 +349,8 @@ impl ModelChain {
             }
         }
         for address in addresses() {
-            // Slots that were zeroed one by one may still count as storage until that is persisted.
-            let no_storage = !reader.has_storage(address)?;
-            assert!(!no_storage || !expected.has_storage(address)?, "block {number} {address}");
+            let has_storage = reader.has_storage(address)?;
+            assert_eq!(has_storage, expected.has_storage(address)?, "block {number} {address}");
         }
         for block in 0..number + 3 {
             let hash = expected.block_hashes.get(&block).copied().unwrap_or_default();

@@ -2,7 +2,7 @@
 
 use super::ForkBackend;
 use crate::UpstreamStateKey;
-use alloy_primitives::{Address, B256, Bytes, U256};
+use alloy_primitives::{Address, B256, Bytes, U256, map::U256Set};
 use blockraft_primitives::{Account, StateReadError, StateReader};
 
 /// The base values that a [`ForkBackend`] already has. Reading any other value fails with
@@ -25,8 +25,12 @@ impl StateReader for CachedForkStateReader {
         value.ok_or_else(|| not_cached(UpstreamStateKey::Slot(address, slot)))
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.0.has_storage(address)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        self.0.has_storage_except(address, cleared)
     }
 
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {

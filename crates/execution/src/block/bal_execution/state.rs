@@ -11,7 +11,7 @@ use crate::{
 use alloy_eips::eip7928::{AccountChanges, BlockAccessList};
 use alloy_primitives::{
     Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256,
-    map::{AddressMap, B256Map, U256Map},
+    map::{AddressMap, B256Map, U256Map, U256Set},
 };
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, SlotChange, StateDiff, StateReadError, StateReader,
@@ -421,8 +421,12 @@ impl StateReader for BalStateAtStep<'_> {
         }
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
-        self.state.reader.has_storage(address)
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
+        self.state.reader.has_storage_except(address, cleared)
     }
 
     fn code(&self, code_hash: B256) -> Result<Bytes, StateReadError> {

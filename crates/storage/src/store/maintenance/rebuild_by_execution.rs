@@ -7,7 +7,7 @@ use crate::{
     state::shard::{StateShard, StateShardCheckpoint, hash_address, hash_slot, shard_index_of},
     store::hashed_state_diffs::HashedStateDiffs,
 };
-use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256};
+use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, map::U256Set};
 use blockraft_primitives::{
     Account, ReplicatedSettings, SealedBlock, StateDiff, StateReadError, StateReader,
 };
@@ -102,9 +102,13 @@ impl StateReader for RebuiltStateReader<'_> {
         Ok(self.shard(&hashed).slot_at(&hashed, &hash_slot(slot), self.number)?.value)
     }
 
-    fn has_storage(&self, address: Address) -> Result<bool, StateReadError> {
+    fn has_storage_except(
+        &self,
+        address: Address,
+        cleared: &U256Set,
+    ) -> Result<bool, StateReadError> {
         let hashed = hash_address(&address);
-        self.shard(&hashed).has_storage_at(&hashed, self.number)
+        self.shard(&hashed).has_storage_at(&hashed, cleared, self.number)
     }
 
     fn code(&self, hash: B256) -> Result<Bytes, StateReadError> {
