@@ -34,8 +34,9 @@ use usage::ResourceUsage;
 
 /// The slots that a measured call updates, as a token transfer between old holders does.
 const SLOTS_PER_CALL: u64 = 2;
-/// The slots that a call updates while the state is aged.
-const SLOTS_PER_AGING_CALL: u64 = 500;
+/// The slots that a call updates while the state is aged. With more new ones, its fee would exceed
+/// the node's cap.
+const SLOTS_PER_AGING_CALL: u64 = 400;
 /// The limit of the trie while the state is aged, in MiB. With the default, aging takes longer.
 const AGING_TRIE_MEMORY_MIB: u32 = 3_072;
 /// The number of calls after a cold start that are not measured.
