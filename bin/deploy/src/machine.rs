@@ -4,6 +4,7 @@
 //! step checks everything before its first change, and repeating it finishes it.
 
 mod agent;
+mod apt;
 mod data;
 mod files;
 mod inspection;

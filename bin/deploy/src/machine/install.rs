@@ -1,6 +1,7 @@
 //! Installs a checked folder, and puts the previous settings back if a service fails with it.
 
 use super::{
+    apt,
     files::{self, FileState},
     inspection::{Inspection, previous_files_dir, revision_record},
     member::catch_up_progress,
@@ -37,7 +38,7 @@ pub(super) fn install(
 ) -> anyhow::Result<()> {
     // The package restarts the member, so the check of the majority must come after this wait.
     if inspection.upgrades {
-        package::wait_for_apt()?;
+        apt::wait_until_idle(say)?;
     }
     if let Some(id) = inspection.identity.node_id() {
         if inspection.restarts(Service::Member) {

@@ -1,6 +1,7 @@
 //! Installs the Debian package from which this program was unpacked, and goes back from it.
 
 use super::{
+    apt,
     services::remove_if_exists,
     system::{self, SERVICE_USER, Say},
 };
@@ -61,19 +62,14 @@ pub(super) fn ensure_no_downgrade() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until no other program is installing packages.
-pub(super) fn wait_for_apt() -> anyhow::Result<()> {
-    apt_install(&[])
-}
-
 /// Installs the packages that a machine lacks.
 pub(super) fn install_missing(is_member: bool, say: Say<'_>) -> anyhow::Result<()> {
     let (own, others): (Vec<_>, Vec<_>) =
         missing_packages(is_member).into_iter().partition(|name| *name == "blockraft");
     if !others.is_empty() {
         say(&format!("installing {}", others.join(" and ")));
-        system::run("apt-get", &["update", "--quiet"])?;
-        apt_install(&others)?;
+        apt::update(say)?;
+        apt::install(&others, say)?;
     }
     if !own.is_empty() {
         install_own(say)?;
@@ -85,7 +81,7 @@ pub(super) fn install_missing(is_member: bool, say: Say<'_>) -> anyhow::Result<(
 pub(super) fn install_own(say: Say<'_>) -> anyhow::Result<()> {
     let dir = unpacked_dir().context("the package is missing: give --package")?;
     say("installing the package");
-    apt_install(&["--reinstall", &dir.join(PACKAGE_FILE).to_string_lossy()])?;
+    apt::install(&["--reinstall", &dir.join(PACKAGE_FILE).to_string_lossy()], say)?;
     ensure!(!differs_from_installed(), "apt has not replaced {INSTALLED_PROGRAM}");
 
     for entry in fs::read_dir(CACHE_DIR)? {
@@ -134,17 +130,6 @@ fn unpacked_dir() -> Option<PathBuf> {
     let program = env::current_exe().ok()?;
     let dir = program.ancestors().nth(3)?;
     dir.join(PACKAGE_FILE).exists().then(|| dir.to_owned())
-}
-
-fn apt_install(arguments: &[&str]) -> anyhow::Result<()> {
-    let options =
-        ["-oDpkg::Options::=--force-confold", "-oDPkg::Lock::Timeout=120", "--yes", "--quiet"];
-    let mut apt = system::command("apt-get", &["install"]);
-    apt.args(options).args(arguments).env("DEBIAN_FRONTEND", "noninteractive");
-    // Ubuntu's needrestart would otherwise restart any service that uses an outdated library.
-    apt.env("NEEDRESTART_SUSPEND", "1");
-    system::output_of(&mut apt, &|_| {}).context("apt has failed")?;
-    Ok(())
 }
 
 fn copy_program(from: &str, to: &str) -> anyhow::Result<()> {
