@@ -15,6 +15,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from urllib.parse import quote
 
 import helm_python as helm
 import yaml
@@ -150,7 +151,9 @@ def check_alerts(work: Path, binary: str) -> None:
         }
         until("all targets", lambda: query("up", "job", "instance") == targets, interval=0.5)
         alerts = {("BlockraftForwarderDown", "chain/test", "1"), ("BlockraftBalancerLacksServer", "chain/test", "1")}
-        until(f"exactly {alerts}", lambda: query("ALERTS", "alertname", "release") == alerts, interval=0.5)
+        # This machine's disk does fill while another program writes to it.
+        active = quote('ALERTS{alertname!="BlockraftDiskFilling"}')
+        until(f"exactly {alerts}", lambda: query(active, "alertname", "release") == alerts, interval=0.5)
 
 
 def main(binary: str) -> None:
