@@ -10,6 +10,7 @@ use_toolchain() { # name, version, further packages..
         touch "$prefix/complete"
     fi
     export CARGO="$prefix/bin/cargo" RUSTC="$prefix/bin/rustc" CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$PWD/target}/$1"
+    export RUSTC_WORKSPACE_WRAPPER="$PWD/tests/platforms/backport-rustc"
     # These would replace the flags of the configuration files, or be meant for another target.
     unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS CC CFLAGS
 }
