@@ -3,8 +3,8 @@
 # container image. SHA256SUMS has their checksums.
 #
 # Usage: package.sh [--binary BLOCKRAFT] [--out FOLDER] [--no-image]
-# Without --binary it compiles the program first, statically on Linux. Needs cargo, python3 and tar; dpkg-deb for the Debian package.
-# GZIP_LEVEL is 9 unless it is set.
+# Without --binary it compiles the program first, with link-time optimisation, and statically on Linux. GZIP_LEVEL is 9 unless it is set.
+# Needs cargo, python3 and tar; dpkg-deb for the Debian package.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -40,9 +40,10 @@ if [ -z "$binary" ]; then
         rustflags="$rustflags -C link-arg=etc/package/static_nss.c -C link-arg=-Wl,--undefined=__nss_configure_lookup"
     fi
     target="$(rustc -vV | sed -n 's/^host: //p')"
+    echo "package: compiling; the last step optimises the whole program, and takes about ten minutes and 4 GB of memory"
     # A target is named so that the flags do not reach build scripts and procedural macros.
-    RUSTFLAGS="$rustflags" cargo build --release --locked --target "$target" --bin blockraft
-    binary="${CARGO_TARGET_DIR:-target}/$target/release/blockraft"
+    RUSTFLAGS="$rustflags" cargo build --profile dist --locked --target "$target" --bin blockraft
+    binary="${CARGO_TARGET_DIR:-target}/$target/dist/blockraft"
 fi
 version="$("$binary" --version | cut -d' ' -f2)"
 mkdir -p "$out"

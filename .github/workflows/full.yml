@@ -15,7 +15,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, compat, test-full, fast, rustdoc, deploy, load]
+        stage: [lint, compat, test-full, fast, rustdoc, deploy, load, packages]
     uses: ./.github/workflows/stage.yml
     with:
       stage: ${{ matrix.stage }}

@@ -14,7 +14,7 @@ use tempfile::NamedTempFile;
 pub(crate) fn client_script_command(steps: &[&str]) -> Command {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/clients/run.sh");
     let mut command = Command::new("bash");
-    command.arg(script).arg(env!("CARGO_BIN_EXE_blockraft")).args(steps);
+    command.arg(script).arg(crate::binary_path()).args(steps);
     command
 }
 

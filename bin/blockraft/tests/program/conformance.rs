@@ -37,7 +37,7 @@ impl UnpackedSuite {
         // The suites use every core. A lower priority keeps them from starving the clusters of
         // other tests.
         let output = Command::new("nice")
-            .args([env!("CARGO_BIN_EXE_blockraft"), command])
+            .args([crate::binary_path(), command])
             .arg(self.folder.path())
             .args(arguments)
             .output()

@@ -18,7 +18,7 @@ const GENESIS_JSON: &str = r#"{"config": {"chainId": 7, "homesteadBlock": 0, "ei
                   "code": "0x6000", "storage": {"0x01": "0x02"}}}}"#;
 
 fn run_blockraft(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_blockraft")).args(args).output().unwrap()
+    Command::new(crate::binary_path()).args(args).output().unwrap()
 }
 
 fn run_db_command(command: &str, datadir: &Path) -> (Option<i32>, serde_json::Value, String) {

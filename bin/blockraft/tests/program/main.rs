@@ -24,3 +24,13 @@ mod test_node;
 mod tidy;
 mod tracers;
 mod tutorial;
+
+use std::{env, sync::LazyLock};
+
+/// Returns the path of the program under test: `BLOCKRAFT_TESTED_PROGRAM`, or the one that cargo
+/// has built.
+fn binary_path() -> &'static str {
+    static OVERRIDE: LazyLock<Option<String>> =
+        LazyLock::new(|| env::var("BLOCKRAFT_TESTED_PROGRAM").ok());
+    OVERRIDE.as_deref().unwrap_or(env!("CARGO_BIN_EXE_blockraft"))
+}

@@ -20,12 +20,7 @@ const SHARED_FILES: [&str; 3] =
     ["bytecodes.json", "block_hashes.bincode", "block_hashes_older.json"];
 
 fn run_replay(arguments: &[&str], dirs: &[&Path]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_blockraft"))
-        .arg("replay")
-        .args(arguments)
-        .args(dirs)
-        .output()
-        .unwrap()
+    Command::new(crate::binary_path()).arg("replay").args(arguments).args(dirs).output().unwrap()
 }
 
 fn stdout_text(output: &Output) -> String {

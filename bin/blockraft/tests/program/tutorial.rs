@@ -1,7 +1,6 @@
 //! Tests the shell blocks of `README.md` and `docs/tutorial.md`. The tests of `bench` run those of
 //! its README.
 
-use crate::cluster::harness::BINARY_PATH;
 use blockraft_test_support::{extract_shell_lines, reserve_ports, run_shell_script};
 
 #[test]
@@ -9,7 +8,8 @@ fn the_tutorial_works_as_written() {
     let lines = extract_shell_lines(include_str!("../../../../docs/tutorial.md"));
     let script = format!("PORT={}\n{}", reserve_ports(11) + 1, lines.join("\n"));
     assert!(script.contains("blockraft snapshot restore"));
-    let transcript = run_shell_script(&script, tempfile::tempdir().unwrap().path(), BINARY_PATH);
+    let transcript =
+        run_shell_script(&script, tempfile::tempdir().unwrap().path(), crate::binary_path());
     assert!(transcript.contains("partition 0xe9, shard 3 · executed by node "), "{transcript}");
     let typed = script.split("--bootstrap false").nth(1).unwrap().split("--devnet-accounts").next();
     let flags = typed.unwrap().trim_start_matches([' ', '\\', '\n']);

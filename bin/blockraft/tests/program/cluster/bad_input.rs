@@ -2,8 +2,8 @@
 //! damage.
 
 use crate::cluster::harness::{
-    BINARY_PATH, Devnet, blockraft_command, eventually, latest_block_number, reserve_ports,
-    rpc_call, signed_transfer,
+    Devnet, blockraft_command, eventually, latest_block_number, reserve_ports, rpc_call,
+    signed_transfer,
 };
 use alloy_primitives::Address;
 use serde_json::{Value, json};
@@ -44,7 +44,7 @@ fn data_directory_with_a_different_genesis_is_rejected() {
     };
     let datadir = dir.path().join("data");
     let init = |chain_id: u64| {
-        let mut command = Command::new(BINARY_PATH);
+        let mut command = Command::new(crate::binary_path());
         command.arg("init").arg("--genesis").arg(genesis(chain_id)).arg("--datadir").arg(&datadir);
         command
     };

@@ -12,9 +12,8 @@ mod service;
 mod websockets;
 
 use super::harness::{
-    BINARY_PATH, Devnet, blockraft_command, eventually, http_client, http_client_with_timeout,
-    parse_quantity, reserve_ports, rpc_call, run_on_datadir, send_signal, signed_transfer,
-    wait_for_receipt,
+    Devnet, blockraft_command, eventually, http_client, http_client_with_timeout, parse_quantity,
+    reserve_ports, rpc_call, run_on_datadir, send_signal, signed_transfer, wait_for_receipt,
 };
 use alloy_primitives::Address;
 use blockraft_primitives::limits::{DEVELOPMENT_RPC_MESSAGE_BYTES_MAX, RPC_REQUEST_BYTES_MAX};
@@ -402,7 +401,9 @@ async fn idle_clients_leave_the_forwarder_enough_files_to_reach_its_member() {
     let script = format!(r#"ulimit -n 128 && exec "$0" forward --cluster-port {port} "$1""#);
     let member = net.nodes[0].url.trim_start_matches("http://");
     let _forwarder = ChildProcessGuard::spawn(
-        Command::new("sh").args(["-c", &script, BINARY_PATH, member]).stderr(Stdio::null()),
+        Command::new("sh")
+            .args(["-c", &script, crate::binary_path(), member])
+            .stderr(Stdio::null()),
     );
     let url = format!("http://127.0.0.1:{port}");
     wait_until_ready(&url).await;

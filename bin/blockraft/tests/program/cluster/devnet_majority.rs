@@ -1,6 +1,6 @@
 //! Tests that a devnet runs for as long as a majority of its members can.
 
-use super::harness::{BINARY_PATH, reserve_ports, send_signal};
+use super::harness::{reserve_ports, send_signal};
 use blockraft_test_support::{NodeProcess, RpcClient, http_get, wait_for_pid_exit, wait_until};
 use serde_json::{Value, json};
 use std::{fs, path::Path, process::Command};
@@ -34,7 +34,7 @@ fn damage(path: &Path) -> Vec<u8> {
 fn existing_devnet_starts_with_any_majority_and_retries_the_damaged_member() {
     let dir = tempfile::tempdir().unwrap();
     let port = reserve_ports(6);
-    let start = || spawn_devnet(Path::new(BINARY_PATH), dir.path(), port);
+    let start = || spawn_devnet(Path::new(crate::binary_path()), dir.path(), port);
     start().wait_for_banner().unwrap();
 
     for (height, (id, name)) in
@@ -73,9 +73,9 @@ fn member_is_restarted_after_the_program_was_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let port = reserve_ports(6);
     // A link spares a copy, and must be on the program's file system.
-    let links = tempfile::tempdir_in(Path::new(BINARY_PATH).parent().unwrap()).unwrap();
+    let links = tempfile::tempdir_in(Path::new(crate::binary_path()).parent().unwrap()).unwrap();
     let program = links.path().join("blockraft");
-    fs::hard_link(BINARY_PATH, &program).unwrap();
+    fs::hard_link(crate::binary_path(), &program).unwrap();
     let mut devnet = spawn_devnet(&program, dir.path(), port);
     let pid = devnet.wait_for_banner().unwrap()["nodes"][0]["pid"].as_u64().unwrap() as u32;
 

@@ -7,7 +7,7 @@ use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_test_support::{
     ChildProcessGuard, NodeProcess, WAIT_TIMEOUT, assert_no_audit_findings, audit_every_block,
-    wait_for_audit, wait_for_pid_exit,
+    report_skipped_test, wait_for_audit, wait_for_pid_exit,
 };
 use jsonrpsee::{
     core::{ClientError, client::ClientT},
@@ -23,8 +23,6 @@ use std::{
 
 pub(crate) use blockraft_test_support::{eventually, reserve_ports, send_signal};
 
-/// Path of the binary under test.
-pub(crate) const BINARY_PATH: &str = env!("CARGO_BIN_EXE_blockraft");
 /// Chain id of the built-in genesis.
 pub(crate) const CHAIN_ID: u64 = 1337;
 
@@ -55,7 +53,7 @@ pub(crate) struct DevnetNode {
 
 /// Returns a command for the binary under test, which inherits no environment variable but `PATH`.
 pub(crate) fn blockraft_command(args: &[&str]) -> Command {
-    let mut command = command_with_clean_env(Path::new(BINARY_PATH));
+    let mut command = command_with_clean_env(Path::new(crate::binary_path()));
     command.args(args);
     command
 }
@@ -68,7 +66,8 @@ fn command_with_clean_env(program: &Path) -> Command {
     command
 }
 
-/// Compiles C source into a library for `LD_PRELOAD`. Returns `None` without `cc` or glibc.
+/// Compiles C source into a library for `LD_PRELOAD`. If the program under test cannot load one,
+/// this reports a skip and returns `None`.
 pub(crate) fn compile_preload_library(folder: &Path, source: &str) -> Option<PathBuf> {
     let source_path = folder.join("preload.c");
     let library = folder.join("preload.so");
@@ -76,7 +75,13 @@ pub(crate) fn compile_preload_library(folder: &Path, source: &str) -> Option<Pat
 
     let mut cc = Command::new("cc");
     cc.args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source_path).arg("-ldl");
-    let output = cc.output().ok().filter(|_| cfg!(all(target_os = "linux", target_env = "gnu")))?;
+    let libraries = Command::new("ldd").arg(crate::binary_path()).output();
+    let loads_glibc =
+        libraries.is_ok_and(|it| String::from_utf8_lossy(&it.stdout).contains("libc.so.6"));
+    let Some(output) = cc.output().ok().filter(|_| loads_glibc) else {
+        report_skipped_test("`cc`, and a program that links glibc dynamically", None);
+        return None;
+    };
     assert!(output.status.success(), "{output:?}");
     Some(library)
 }
@@ -114,7 +119,7 @@ impl Devnet {
         extra_flags: &[&str],
         env_vars: &[(&str, &str)],
     ) -> Self {
-        Self::start_program(Path::new(BINARY_PATH), count, datadir, extra_flags, env_vars)
+        Self::start_program(Path::new(crate::binary_path()), count, datadir, extra_flags, env_vars)
     }
 
     /// Starts `count` nodes of `program`, which may be any release.
@@ -274,7 +279,7 @@ impl DevnetNode {
 
     /// Starts the node again from its `node.toml`, as a devnet's user would.
     pub(crate) fn restart(&mut self) {
-        self.restart_with_program(Path::new(BINARY_PATH));
+        self.restart_with_program(Path::new(crate::binary_path()));
     }
 
     /// Starts the node again with the program of any release.

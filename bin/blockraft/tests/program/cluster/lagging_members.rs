@@ -7,7 +7,7 @@ use super::harness::{
 use alloy_primitives::Address;
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_primitives::limits::UNPERSISTED_BLOCK_COUNT_MAX;
-use blockraft_test_support::{WAIT_TIMEOUT, report_skipped_test};
+use blockraft_test_support::WAIT_TIMEOUT;
 use jsonrpsee::{
     core::{client::ClientT, params::BatchRequestBuilder},
     rpc_params,
@@ -63,9 +63,7 @@ pub(super) async fn mine_blocks(node: &DevnetNode, count: usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn reverted_transaction_runs_if_it_is_sent_again_to_a_lagging_follower() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(library) = compile_preload_library(dir.path(), HANGING_DISK_SOURCE) else {
-        return report_skipped_test("`cc` on Linux with glibc", None);
-    };
+    let Some(library) = compile_preload_library(dir.path(), HANGING_DISK_SOURCE) else { return };
     let mut net = start_devnet(&dir.path().join("net"), &library);
     let leader = net.node(net.leader).client();
     let follower = net.node(net.leader % 3 + 1).client();
@@ -153,9 +151,7 @@ async fn member_without_a_leader_does_not_acknowledge_a_reverted_or_dropped_tran
 #[tokio::test(flavor = "multi_thread")]
 async fn transaction_that_is_valid_at_a_follower_is_admitted_by_a_lagging_leader() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(library) = compile_preload_library(dir.path(), HANGING_DISK_SOURCE) else {
-        return report_skipped_test("`cc` on Linux with glibc", None);
-    };
+    let Some(library) = compile_preload_library(dir.path(), HANGING_DISK_SOURCE) else { return };
     for field in &ACCOUNT_FIELDS {
         for sends_to_leader in [true, false] {
             send_while_leader_lags(&library, field, sends_to_leader).await;

@@ -489,7 +489,7 @@ fn dev_node_prints_where_it_stores_keys_and_does_not_overwrite_a_corrupt_key_fil
 #[test]
 fn shared_devnet_of_the_previous_release_keeps_its_url_and_its_test_key() {
     let Some(previous) = previous_release() else { return };
-    let current = Path::new(env!("CARGO_BIN_EXE_blockraft"));
+    let current = Path::new(crate::binary_path());
     let dir = tempfile::tempdir().unwrap();
     let port = reserve_ports(1).to_string();
     // A mapped address counts as shared, although it does not leave this machine.

@@ -2,10 +2,7 @@
 //! own machine, so `tests/production/` tests the refusal of others.
 
 use super::{Workplace, init_line};
-use crate::cluster::{
-    harness::{BINARY_PATH, reserve_ports},
-    upgrade::previous_release,
-};
+use crate::cluster::{harness::reserve_ports, upgrade::previous_release};
 use blockraft_test_support::{NodeProcess, RpcClient, http_get, wait_until};
 use serde_json::json;
 use std::{fs, path::Path, process::Command};
@@ -69,7 +66,7 @@ fn wait_for_log(process: &NodeProcess, text: &str) {
 #[test]
 fn member_serves_only_forwarders_with_a_certificate_of_its_authority() {
     let cluster = SingleMember::new();
-    let program = Path::new(BINARY_PATH);
+    let program = Path::new(crate::binary_path());
     cluster.place.succeed("cluster cert --dir other --node-id 1 --missing");
     let member = cluster.start_member(program, "--forwarder-tls");
 
@@ -86,7 +83,7 @@ fn member_serves_only_forwarders_with_a_certificate_of_its_authority() {
 #[test]
 fn clients_of_a_balancer_get_no_metrics_and_no_addresses() {
     let cluster = SingleMember::new();
-    let program = Path::new(BINARY_PATH);
+    let program = Path::new(crate::binary_path());
     let _member = cluster.start_member(program, "--forwarder-tls --http.api eth,blockraft");
 
     for (options, is_operator) in [("", true), ("--balancers 127.0.0.1", false)] {
@@ -105,7 +102,7 @@ fn clients_of_a_balancer_get_no_metrics_and_no_addresses() {
 #[test]
 fn cluster_of_the_previous_release_changes_to_tls_and_never_back() {
     let Some(previous) = previous_release() else { return };
-    let program = Path::new(BINARY_PATH);
+    let program = Path::new(crate::binary_path());
     let cluster = SingleMember::new();
     let markers = ["members/127.0.0.1", "forwarders/127.0.0.1"].map(|it| cluster.place.path(it));
     for marker in &markers {

@@ -63,7 +63,7 @@ impl PublicChain {
 }
 
 pub(crate) fn blockraft_command() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_blockraft"));
+    let mut command = Command::new(crate::binary_path());
     command.env_clear().env("PATH", std::env::var("PATH").unwrap_or_default());
     command
 }

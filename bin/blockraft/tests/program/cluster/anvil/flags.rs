@@ -18,7 +18,7 @@ async fn binary_invoked_as_anvil_listens_on_all_given_hosts_and_ipc() {
     let dir = tempfile::tempdir().unwrap();
     let program = dir.path().join("anvil");
     let socket = dir.path().join("ipc");
-    symlink(env!("CARGO_BIN_EXE_blockraft"), &program).unwrap();
+    symlink(crate::binary_path(), &program).unwrap();
     let flags = ["--host", "127.0.0.1,127.0.0.2", "--mnemonic-seed-unsafe", "1", "--ipc"];
     let node = spawn_node(Command::new(program).args(flags).arg(&socket));
     assert_eq!(node.banner["available_accounts"][0], "0x95132632579b073d12a6673e18ab05777a6b86f8");
