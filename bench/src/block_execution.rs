@@ -12,7 +12,6 @@ mod mainnet_blocks;
 mod synthetic_blocks;
 
 use crate::performance_targets::ThresholdReport;
-#[cfg(target_os = "linux")]
 use blockraft_harness::stdout::BenchOutputFormat;
 use clap::{Args, ValueEnum};
 use std::path::PathBuf;
