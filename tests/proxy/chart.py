@@ -44,7 +44,7 @@ def run_balancer(work: Path, resources: list[Json], first_forwarder: int, port: 
         text = re.sub(r"test-forwarder-(\d):8544", lambda match: f"127.0.0.1:{first_forwarder + int(match[1]) - 1}", rendered)
         for old, new in [
             (":::8544 v4v6", f"127.0.0.1:{port}"), (":::8405 v4v6", f"127.0.0.1:{port + 1}"), ("/tls/", f"{work}/"), ("/balancer/", f"{work}/"),
-            ("maxconn 20000", "maxconn 200"), ("sleep 10", "sleep 1"),
+            ("sleep 10", "sleep 1"),
         ]:
             text = text.replace(old, new)
         (work / name).write_text(text)

@@ -3,7 +3,7 @@
 {{- $forwarders := .Values.forwarders -}}
 global
   log stdout format raw local0 notice
-  maxconn 20000                       # the default follows the limit of open files, which may be a billion in a container
+  fd-hard-limit 40000                 # two for each client; a container may allow fewer open files, or a billion
   nbthread 2
 
 defaults
