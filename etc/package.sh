@@ -63,8 +63,9 @@ pages() { # folder
     mkdir -p "$1"
     cp "$work/THIRD-PARTY-LICENSES" "$1/"
     # With everything that they link to, in the same places.
-    local reading_order
-    mapfile -t reading_order < <(grep -o '](crates/[^)]*' ARCHITECTURE.md | cut -c 3-)
+    # The bash of macOS has no mapfile.
+    local reading_order=() file
+    while IFS= read -r file; do reading_order+=("$file"); done < <(grep -o '](crates/[^)]*' ARCHITECTURE.md | cut -c 3-)
     tar -cf - --exclude=node_modules ./*.md LICENSE-* docs examples genesis bench/README.md rpc-spec/*.json etc/balancers \
         etc/package/node.toml tests/suites/README.md tests/suites/manifest.toml tests/compat/README.md \
         tests/kubernetes/README.md tests/platforms/README.md docker-compose.yml etc/monitoring/alerts.yml \
