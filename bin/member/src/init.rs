@@ -511,10 +511,13 @@ pub fn reset_foreign_cluster_name(datadir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the listen address for a member's public address. A host name is replaced with
-/// `0.0.0.0`.
+/// Returns the listen address for a member's public address. A host name other than `localhost`
+/// is replaced with `0.0.0.0`.
 pub fn listen_address_for(address: &str) -> String {
     match (address.parse::<SocketAddr>(), address.rsplit_once(':')) {
+        (_, Some((host, port))) if host.eq_ignore_ascii_case("localhost") => {
+            format!("127.0.0.1:{port}")
+        }
         (Err(_), Some((_, port))) => format!("0.0.0.0:{port}"),
         _ => address.to_owned(),
     }
@@ -547,6 +550,12 @@ mod tests {
         assert_eq!(listen_address_for("db4:8645"), "0.0.0.0:8645");
         assert_eq!(listen_address_for("10.0.0.4:8645"), "10.0.0.4:8645");
         assert_eq!(listen_address_for("[::1]:8645"), "[::1]:8645");
+    }
+
+    #[test]
+    fn member_on_localhost_listens_on_loopback() {
+        assert_eq!(listen_address_for("localhost:8645"), "127.0.0.1:8645");
+        assert_eq!(listen_address_for("LocalHost:8645"), "127.0.0.1:8645");
     }
 
     #[test]
