@@ -20,8 +20,11 @@ pub(crate) fn parse_variables(text: &str) -> Variables {
 
 /// Reads a file that was written for a shell, so its lines may also begin with `export`.
 pub(crate) fn parse_shell_variables(text: &str) -> Variables {
-    let lines = text.lines().map(str::trim);
-    lines.flat_map(|line| parse_variables(line.strip_prefix("export ").unwrap_or(line))).collect()
+    let lines = text.lines().map(|line| match line.trim().split_once([' ', '\t']) {
+        Some(("export", assignment)) => assignment,
+        _ => line,
+    });
+    lines.flat_map(parse_variables).collect()
 }
 
 /// Returns one line for each variable. A value must not contain a line break.
@@ -67,9 +70,9 @@ mod tests {
 
     #[test]
     fn only_a_shell_reads_exported_variables() {
-        let text = " export A=1\n B=2\r\n#C=3\n";
+        let text = " export A=1\n B=2\r\n#C=3\nexport\tD=4\n";
         assert_eq!(format_variables(&parse_variables(text)), "B=2\n");
-        assert_eq!(format_variables(&parse_shell_variables(text)), "A=1\nB=2\n");
+        assert_eq!(format_variables(&parse_shell_variables(text)), "A=1\nB=2\nD=4\n");
     }
 
     #[test]
