@@ -284,7 +284,8 @@ fn layout_lints_inspect_code_after_a_cfg_test_item() {
 
 /// The files that may inspect the text of an error, because an earlier release or another program
 /// has written it.
-const ERROR_ADAPTERS: [&str; 5] = [
+const ERROR_ADAPTERS: [&str; 6] = [
+    "bin/deploy/src/machine/apt.rs",
     "bin/load/src/load_generator/overload_refusals.rs",
     "crates/cluster/src/compat",
     "crates/rpc-transport/src/pruned_history.rs",
