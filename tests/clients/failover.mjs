@@ -75,7 +75,7 @@ await page.waitForSelector("#increment:enabled");
 const env = { ...process.env, TRANSACTIONS, PRIVATE_KEY: sender.privateKey };
 const script = ["script", "script/Increment.s.sol", "--broadcast", "--slow", "--rpc-url", rpc];
 const forge = start("forge", script, { cwd: "../examples/forge-script", env, stdio: ["ignore", "ignore", "inherit"] });
-forge.on("exit", (code) => code === 0 || failures.push(`forge exited with ${code}`));
+forge.on("exit", (code, signal) => code === 0 || failures.push(`forge exited with ${code ?? signal}`));
 const reader = createPublicClient({ transport: http(rpc, { retryCount: 0, timeout: 60_000 }) });
 const sent = () => reader.getTransactionCount({ address: sender.address });
 
