@@ -22,6 +22,7 @@ steps=("$@")
 # bin/blockraft/tests/program/clients.rs names each of these steps, too.
 [ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page failover listeners team keeping paging keys decoding hardhat suite anvil providers follow fees overload estimates dapp live)
 work="$(mktemp -d "${TMPDIR:-/tmp}/blockraft-clients-XXXXXX")"
+# The processes that still run, indexed by their ids. The id of an ended one may soon belong to another program.
 started=()
 failed=()
 
@@ -38,6 +39,7 @@ stop() { # pid
         rc=124
     fi
     wait "$1" 2>/dev/null || rc=$?
+    unset "started[$1]"
     return $rc
 }
 finish() {
@@ -119,7 +121,7 @@ launch() { # name, arguments..
     shift
     "$binary" "$@" -o json >"$work/$name.json" 2>"$work/$name.log" &
     launched=$!
-    started+=("$launched")
+    started[launched]=$launched
     until python3 -c 'import json,sys; json.load(open(sys.argv[1]))' "$work/$name.json" 2>/dev/null; do
         if ! kill -0 "$launched" 2>/dev/null || [ $waited -ge 600 ]; then
             echo "clients: blockraft $* did not become ready" >&2
