@@ -167,11 +167,13 @@ impl ClusterFolder {
         let Some(file) = backup.and_then(|backup| backup.credentials.as_ref()) else {
             return Ok(None);
         };
-        let variables = parse_shell_variables(&self.read_named_file(file)?);
+        let path = self.path.join(file);
+        let variables = parse_shell_variables(&self.read_named_file(file)?)
+            .with_context(|| format!("cannot read {}", path.display()))?;
         ensure!(
             !variables.is_empty() && variables.keys().all(|name| name.starts_with("AWS_")),
             "{} must have only lines such as AWS_ACCESS_KEY_ID=..",
-            self.path.join(file).display()
+            path.display()
         );
         Ok(Some(variables))
     }
