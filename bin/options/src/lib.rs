@@ -395,8 +395,8 @@ fn parse_member(text: &str) -> Result<ClusterMemberArg, String> {
     let (raft_addr, rpc_addr) = addresses.split_once('/').ok_or_else(format_error)?;
     let address = |text: &str| {
         let (host, port) = text.rsplit_once(':').ok_or_else(format_error)?;
-        let is_address =
-            !host.is_empty() && !host.contains(char::is_whitespace) && port.parse::<u16>().is_ok();
+        let is_host = !host.is_empty() && !host.contains(|c: char| c.is_whitespace() || c == '/');
+        let is_address = is_host && port.parse::<u16>().is_ok();
         is_address.then(|| text.to_owned()).ok_or_else(format_error)
     };
     Ok(ClusterMemberArg {
@@ -420,7 +420,15 @@ mod tests {
     fn member_argument_parses_as_an_id_and_two_addresses() {
         let member = ClusterMemberArg { id: 2, raft_addr: "a:1".into(), rpc_addr: "a:2".into() };
         assert_eq!(parse_member("2=a:1/a:2"), Ok(member));
-        for wrong in ["a:1/a:2", "2=a:1", "x=a:1/a:2", "2=a/a:2", "2=a:1/:2", "2=a:1/a:70000"] {
+        for wrong in [
+            "a:1/a:2",
+            "2=a:1",
+            "x=a:1/a:2",
+            "2=a/a:2",
+            "2=a:1/:2",
+            "2=a:1/a:70000",
+            "2=a:1/http://a:2",
+        ] {
             let expected = format!("`{wrong}` is not of the form id=raft-host:port/rpc-host:port");
             assert_eq!(parse_member(wrong), Err(expected));
         }
