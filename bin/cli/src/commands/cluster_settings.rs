@@ -102,7 +102,7 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
             "empty block time",
             format_empty_block_time(settings.empty_block_time_ms),
             empty_block_time_ms.is_some(),
-            genesis.to_owned(),
+            flag("--empty-block-time"),
         ),
         (
             "minimum priority fee",
