@@ -63,7 +63,8 @@ fn mistakes_in_the_description_are_refused() {
         ("[options]\nnode-id = 1", "the option `node-id` of node1 follows from"),
         ("[forwarder]\noperator-networks = '0.0.0.0/0'", "and from node1/forward.env"),
         ("[https]\ncertificate = 'absent.pem'\nkey = 'absent.key'", "cannot read prod/absent.pem"),
-        ("[backup]\nurl = 's3://a/b'\ncredentials = 'hosts'", "AWS_ACCESS_KEY_ID"),
+        ("[backup]\nurl = 's3://a/b'\ncredentials = 'hosts'", "prod/hosts: line 1 is not NAME="),
+        ("[backup]\nurl = 's3://a/b'\ncredentials = 'node1/machine.env'", "AWS_ACCESS_KEY_ID"),
     ] {
         fs::write(place.path("prod/cluster.toml"), format!("{original}{addition}\n")).unwrap();
         place.refuse("cluster renew --dir prod", cause);
