@@ -19,30 +19,43 @@ pub(crate) fn parse_variables(text: &str) -> Variables {
     variables
 }
 
-/// Reads a file that was written for a shell, with its quotes, comments and `export`. The error
-/// has the number of a line that is no assignment, but not its text, which may be a secret.
+/// Reads a file that a person has written: one assignment in each line, which may also have
+/// `export` and a comment. The error names a line by its number, as its text may be a secret.
 pub(crate) fn parse_shell_variables(text: &str) -> anyhow::Result<Variables> {
-    let mut variables = Variables::new();
-    for (number, line) in (1_u64..).zip(text.lines()) {
-        let assignments = parse_shell_line(line);
-        variables.extend(assignments.with_context(|| format!("line {number} is not NAME=value"))?);
-    }
-    Ok(variables)
-}
-
-fn parse_shell_line(line: &str) -> Option<Variables> {
-    let line = line.trim().trim_end_matches(';');
-    // A shell allows no spaces around the equals sign, but people type them.
-    let parts: Vec<_> = line.splitn(2, '=').map(str::trim).collect();
-    let words = shlex::split(&parts.join("="))?;
-
-    let assignments = words.iter().skip_while(|word| *word == "export");
-    assignments
-        .map(|word| {
-            let (name, value) = word.split_once('=')?;
-            is_variable_name(name).then(|| (name.to_owned(), value.to_owned()))
+    let lines = (1_u64..).zip(text.lines()).filter(|(_, line)| !is_blank_or_comment(line));
+    lines
+        .map(|(number, line)| {
+            parse_assignment(line).with_context(|| {
+                format!("line {number} is not NAME=value: quote a value that has a space or `;`")
+            })
         })
         .collect()
+}
+
+/// Unlike a shell, this keeps the backslashes and inner quotes of an unquoted value, which a pasted
+/// secret may have, and allows spaces around the equals sign.
+fn parse_assignment(line: &str) -> Option<(String, String)> {
+    let (words, rest) = line.split_once('=')?;
+    let (["export", name] | [name]) = words.split_whitespace().collect::<Vec<_>>()[..] else {
+        return None;
+    };
+
+    let text = rest.trim_start();
+    let length = match text.chars().next() {
+        Some('#') if text != rest => 0,
+        Some(quote @ ('"' | '\'')) => {
+            let is_escaped = |index: usize| quote == '"' && text[..index].ends_with('\\');
+            text.match_indices(quote).skip(1).find(|(index, _)| !is_escaped(*index))?.0 + 1
+        }
+        _ => text.find(|c: char| c.is_whitespace() || c == ';').unwrap_or(text.len()),
+    };
+    let (value, remainder) = text.split_at(length);
+    (is_variable_name(name) && is_blank_or_comment(remainder.trim_start_matches(';')))
+        .then(|| (name.to_owned(), unquote(value)))
+}
+
+fn is_blank_or_comment(text: &str) -> bool {
+    text.trim_start().chars().next().is_none_or(|first| first == '#')
 }
 
 /// Returns one line for each variable. A value must not contain a line break.
@@ -94,23 +107,29 @@ mod tests {
     }
 
     #[test]
-    fn shell_lines_are_read_as_people_type_them() {
-        for text in [
-            "A=x#1  # a comment\n\n# B=3\nB=y=",
-            "A=\"x#1\" # it's rotated\nB='y='",
-            "export A=x#1 B=y=",
-            "export A=\"x#1\";\r\nB = y=\r\n",
+    fn assignments_are_read_as_people_type_them() {
+        for (line, value) in [
+            ("A=x#1=  # a comment", "x#1="),
+            ("A=\"x; y\" # it's \"rotated\"", "x; y"),
+            ("export A='x'; # rotated", "x"),
+            ("export\u{a0}A=x;\r", "x"),
+            ("A = x", "x"),
+            ("A=   # none", ""),
+            ("A=#x", "#x"),
+            (r"A=a\b'c", r"a\b'c"),
+            (r#"A="a\"b""#, "a\"b"),
         ] {
-            let variables = parse_shell_variables(text).unwrap();
-            assert_eq!(Vec::from_iter(variables.values()), ["x#1", "y="], "{text}");
+            let variables = parse_shell_variables(&format!("\n # B=1\n{line}\n")).unwrap();
+            assert_eq!(variables, Variables::from([("A".to_owned(), value.to_owned())]), "{line}");
         }
     }
 
     #[test]
-    fn unreadable_shell_line_is_named_by_its_number() {
-        for line in ["B: secret", "B=\"secret", "B=top secret", "export\u{a0}B=secret"] {
-            let error = parse_shell_variables(&format!("A=1\n{line}\n")).unwrap_err();
-            assert_eq!(format!("{error:#}"), "line 2 is not NAME=value", "{line}");
+    fn unreadable_line_is_named_by_its_number() {
+        for line in ["B: secret", "B=\"secret", "B=top secret", "B=1; C=secret", "set B=secret"] {
+            let error = parse_shell_variables(&format!("A=1\n{line}\n")).unwrap_err().to_string();
+            assert!(error.starts_with("line 2 is not NAME=value"), "{line}: {error}");
+            assert!(!error.contains("secret"), "{error}");
         }
     }
 
