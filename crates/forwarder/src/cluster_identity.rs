@@ -273,22 +273,6 @@ mod tests {
     }
 
     #[test]
-    fn changing_every_raft_address_keeps_the_cluster_unless_its_ids_are_plain_numbers() {
-        let random_ids = [1, 2, 3].map(|number| generate_raft_id(number, 7).unwrap());
-        for (ids, generation) in [(random_ids, 0), ([1, 2, 3], 1)] {
-            let mut identity = ClusterIdentity::new(3);
-            for host in ["old", "new"] {
-                let header =
-                    membership_header(B256::ZERO, &ids.map(|id| (id, format!("{host}{id}"))));
-                for address in 0..3 {
-                    identity.record(address, MembershipReport::from_header(&header), true);
-                }
-            }
-            assert_eq!((members(&identity), identity.generation), ([true; 3], generation));
-        }
-    }
-
-    #[test]
     fn start_without_a_majority_waits_for_all_probes_and_prefers_the_larger_cluster() {
         let mut identity = ClusterIdentity::new(3);
         identity.record(0, report(&[2]), true);

@@ -1,7 +1,7 @@
 //! The membership by which a forwarder recognises the members of its cluster.
 
 use alloy_primitives::{B256, keccak256};
-use blockraft_primitives::{ClusterAge, NodeId, node_number_from_raft_id};
+use blockraft_primitives::{ClusterAge, NodeId};
 use http::{HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
 
@@ -39,14 +39,6 @@ struct ReportedMember {
     /// The hash of the member's Raft address. It distinguishes the clusters of release 850412d,
     /// whose Raft ids are plain numbers.
     address_hash: u64,
-}
-
-impl ReportedMember {
-    /// A random Raft id alone identifies a member, whose address may change.
-    fn is_same_as(&self, other: &Self) -> bool {
-        let is_random = node_number_from_raft_id(self.raft_id) != self.raft_id;
-        self.raft_id == other.raft_id && (is_random || self.address_hash == other.address_hash)
-    }
 }
 
 /// Encodes the value of [`MEMBERSHIP_HEADER`] from a cluster id, Raft ids and addresses.
@@ -88,8 +80,8 @@ impl MembershipReport {
 
     /// Returns whether the reporting process belongs to the cluster with the membership `other`.
     pub fn belongs_to(&self, other: &Self) -> bool {
-        let is_shared = |own: &ReportedMember| other.members.iter().any(|it| own.is_same_as(it));
-        self.cluster_id == other.cluster_id && self.members.iter().any(is_shared)
+        self.cluster_id == other.cluster_id
+            && self.members.iter().any(|member| other.members.contains(member))
     }
 
     /// Returns whether the reporting process belongs to a later cluster of the chain of `other`.
