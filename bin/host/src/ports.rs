@@ -5,7 +5,7 @@ use blockraft_dialler::bind_tcp_listener;
 use nix::errno::Errno;
 use std::{
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream},
 };
 
 /// Returns the loopback address with port `base + offset`.
@@ -36,13 +36,23 @@ pub fn explain_bind_error(error: io::Error, address: SocketAddr, flag: &str) -> 
 /// and tools pick them in the same way, so the kernel could return one again.
 pub fn find_free_loopback_address(chosen: &[u16]) -> anyhow::Result<SocketAddr> {
     loop {
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
-            .context("cannot find a free port on the loopback interface")?;
-        let address = free.local_addr()?;
+        let address =
+            reserve_loopback_port().context("cannot find a free port on the loopback interface")?;
         if !chosen.contains(&address.port()) {
             return Ok(address);
         }
     }
+}
+
+/// Leaves a free port in the state `TIME_WAIT`. For about a minute, the kernel then assigns it to
+/// no other socket, but a listener can still ask for it.
+fn reserve_loopback_port() -> io::Result<SocketAddr> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let address = listener.local_addr()?;
+    let _client = TcpStream::connect(address)?;
+    // The end that closes first enters that state.
+    drop(listener.accept()?);
+    Ok(address)
 }
 
 /// Returns `0.0.0.0` for `[::]` on a kernel without IPv6, so that one setting listens on all
@@ -88,6 +98,16 @@ mod tests {
         let chosen: Vec<u16> = (0..=u16::MAX).filter(|port| port % 16 > 1).collect();
         (0..20)
             .for_each(|_| assert!(find_free_loopback_address(&chosen).unwrap().port() % 16 <= 1));
+    }
+
+    #[test]
+    fn free_port_is_given_to_nobody_else_and_can_be_bound() {
+        let addresses: std::collections::BTreeSet<_> =
+            (0..500).map(|_| find_free_loopback_address(&[]).unwrap()).collect();
+        assert_eq!(addresses.len(), 500);
+        for address in addresses {
+            bind_tcp_listener(address).unwrap();
+        }
     }
 
     #[test]
