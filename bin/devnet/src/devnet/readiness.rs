@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{datadir::DevDatadirGuard, open_chain};
 use anyhow::{anyhow, ensure};
-use blockraft_api::{BlockraftApiClient, ClusterStatus};
+use blockraft_api::{BlockraftApiClient, ClusterStatus, MemberStatus};
 use blockraft_host::{
     ports::locally_reachable_address,
     rpc_client::{self, RpcEndpoint},
@@ -25,6 +25,8 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the startup banner is delayed until every node has been assigned account partitions for
 /// execution.
 const PARTITION_ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a devnet that has restarted on other ports waits for its membership to have them.
+const RELOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The nodes of a devnet whose leader is confirmed by a majority.
@@ -130,11 +132,31 @@ async fn wait_for_cluster_ready(
             terminal_output::shell_quote(&plan.root_dir)
         ));
     }
+    if timeout(RELOCATION_TIMEOUT, wait_for_relocation(plan, &ready)).await.is_err() {
+        terminal_output::print_warning(
+            "the members have not recorded their new ports yet, so the first requests may fail",
+        );
+    }
     // The leader may have probed a node before it was up. The cluster serves either way.
     let _ =
         timeout(PARTITION_ASSIGNMENT_TIMEOUT, check_block_time_and_await_partitions(plan, &ready))
             .await;
     Ok(leader)
+}
+
+/// Waits until the membership of each of `members` has one of this run's Raft addresses. The
+/// forwarder takes two memberships without a common address for a cluster and its copy.
+async fn wait_for_relocation(plan: &DevnetLaunchPlan, members: &[NodeId]) {
+    let is_current = |member: &MemberStatus| {
+        plan.node(member.id).is_some_and(|node| node.raft_addr.to_string() == member.raft_addr)
+    };
+    for node in plan.nodes.iter().filter(|node| members.contains(&node.id)) {
+        while let Ok(status) = rpc_client::fetch_status_by_url(&node.rpc_url()).await
+            && !status.cluster.members.iter().any(is_current)
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
 }
 
 /// Fails if `--nodes` leaves out so many voters that no leader can be elected.

@@ -1,6 +1,8 @@
 //! Tests that a devnet supervises its members, however they were started.
 
-use super::harness::{blockraft_command, reserve_ports, run_on_datadir, send_signal};
+use super::harness::{
+    Devnet, DevnetNode, blockraft_command, reserve_ports, run_on_datadir, send_signal,
+};
 use blockraft_test_support::{NodeProcess, RpcClient, http_get, wait_for_pid_exit, wait_until};
 use serde_json::json;
 use std::{fs, path::Path};
@@ -174,5 +176,21 @@ fn members_get_a_flag_or_else_its_variable() {
         }
         assert_eq!(effective("node-id"), "1");
         assert_eq!(effective("trie-memory"), "64");
+    }
+}
+
+#[test]
+fn devnet_that_restarts_on_other_ports_serves_only_once_its_members_have_recorded_them() {
+    let dir = tempfile::tempdir().unwrap();
+    for _ in 0..4 {
+        let mut net = Devnet::start(dir.path(), &[]);
+        for node in &net.nodes {
+            let status = RpcClient::new(&node.url).call("blockraft_status", json!([]));
+            let is_listed = |it: &DevnetNode| {
+                status["members"].to_string().contains(&format!("\"{}\"", it.raft_addr))
+            };
+            assert!(net.nodes.iter().any(is_listed), "{status}");
+        }
+        assert!(net.interrupt().success());
     }
 }
