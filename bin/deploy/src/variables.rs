@@ -44,13 +44,19 @@ fn parse_assignment(line: &str) -> Option<(String, String)> {
     let length = match text.chars().next() {
         Some('#') if text != rest => 0,
         Some(quote @ ('"' | '\'')) => {
-            let is_escaped = |index: usize| quote == '"' && text[..index].ends_with('\\');
+            let is_escaped = |index: usize| {
+                quote == '"'
+                    && text[..index].bytes().rev().take_while(|c| *c == b'\\').count() % 2 == 1
+            };
             text.match_indices(quote).skip(1).find(|(index, _)| !is_escaped(*index))?.0 + 1
         }
         _ => text.find(|c: char| c.is_whitespace() || c == ';').unwrap_or(text.len()),
     };
     let (value, remainder) = text.split_at(length);
-    (is_variable_name(name) && is_blank_or_comment(remainder.trim_start_matches(';')))
+    // Without a space before it, `#` may be a part of a secret.
+    let remainder = remainder.trim_start_matches(';');
+    let is_end = !remainder.starts_with('#') || (length == 0 && text != rest);
+    (is_variable_name(name) && is_end && is_blank_or_comment(remainder))
         .then(|| (name.to_owned(), unquote(value)))
 }
 
@@ -116,6 +122,7 @@ mod tests {
             ("A = x", "x"),
             ("A=   # none", ""),
             ("A=#x", "#x"),
+            (r#"A="x\\""#, r"x\"),
             (r"A=a\b'c", r"a\b'c"),
             (r#"A="a\"b""#, "a\"b"),
         ] {
@@ -126,7 +133,14 @@ mod tests {
 
     #[test]
     fn unreadable_line_is_named_by_its_number() {
-        for line in ["B: secret", "B=\"secret", "B=top secret", "B=1; C=secret", "set B=secret"] {
+        for line in [
+            "B: secret",
+            "B=\"secret",
+            "B=top secret",
+            "B=1; C=secret",
+            "set B=secret",
+            "B=a;#secret",
+        ] {
             let error = parse_shell_variables(&format!("A=1\n{line}\n")).unwrap_err().to_string();
             assert!(error.starts_with("line 2 is not NAME=value"), "{line}: {error}");
             assert!(!error.contains("secret"), "{error}");
