@@ -6,7 +6,10 @@ use nix::errno::Errno;
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream},
+    time::Duration,
 };
+
+const RESERVATION_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Returns the loopback address with port `base + offset`.
 pub fn loopback_address(base: u16, offset: u16) -> anyhow::Result<SocketAddr> {
@@ -49,9 +52,11 @@ pub fn find_free_loopback_address(chosen: &[u16]) -> anyhow::Result<SocketAddr> 
 fn reserve_loopback_port() -> io::Result<SocketAddr> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let address = listener.local_addr()?;
-    let _client = TcpStream::connect(address)?;
-    // The end that closes first enters that state.
-    drop(listener.accept()?);
+    // A firewall may drop the connection. The port is then free, but not reserved.
+    if let Ok(_client) = TcpStream::connect_timeout(&address, RESERVATION_TIMEOUT) {
+        // The end that closes first enters that state.
+        drop(listener.accept()?);
+    }
     Ok(address)
 }
 
