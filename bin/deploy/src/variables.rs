@@ -26,7 +26,7 @@ pub(crate) fn parse_shell_variables(text: &str) -> anyhow::Result<Variables> {
     lines
         .map(|(number, line)| {
             parse_assignment(line).with_context(|| {
-                format!("line {number} is not NAME=value: quote a value that has a space or `;`")
+                format!("line {number} is not NAME=value: quote a value with a space, `;` or `#`")
             })
         })
         .collect()
