@@ -148,7 +148,7 @@ async fn wait_for_cluster_ready(
 /// forwarder takes two memberships without a common address for a cluster and its copy.
 async fn wait_for_relocation(plan: &DevnetLaunchPlan, members: &[NodeId]) {
     let is_current = |member: &MemberStatus| {
-        plan.node(member.id).is_some_and(|node| node.raft_addr.to_string() == member.raft_addr)
+        plan.node(member.id).is_some_and(|node| member.raft_addr.parse() == Ok(node.raft_addr))
     };
     for node in plan.nodes.iter().filter(|node| members.contains(&node.id)) {
         while let Ok(status) = rpc_client::fetch_status_by_url(&node.rpc_url()).await
