@@ -15,7 +15,7 @@ mod supervisor;
 
 use crate::{
     datadir::DevDatadirGuard,
-    open_chain,
+    open_chain, port_check,
     seeding::ChainSeed,
     startup_banner::{
         self, BannerAccess, BannerNodeEntry, BannerTestAccess, DevnetStartupBanner, StartupBanner,
@@ -25,7 +25,7 @@ use crate::{
 use anyhow::{Context, ensure};
 use blockraft_host::{
     datadir::devnet_node_dirs,
-    ports::{self, locally_reachable_address},
+    ports::locally_reachable_address,
     runtimes::{create_runtime, start_compute_threads},
     signals,
 };
@@ -91,14 +91,13 @@ pub fn run(
     }
     let seed = ChainSeed::for_devnet(&mut args, &directory.path)?;
     let mut plan = runtime.block_on(DevnetLaunchPlan::new(&args, given, directory.path.clone()))?;
-    let mut reserved = Vec::new();
+    let mut addresses = Vec::new();
     for node in &plan.nodes {
-        ports::check_port_is_free(node.rpc_addr, "--port")?;
-        ports::check_port_is_free(node.raft_addr, "--raft-port")?;
-        reserved.extend(
-            [node.rpc_addr.port(), node.raft_addr.port()].into_iter().chain(node.authrpc.port),
-        );
+        addresses.extend([(node.rpc_addr, "--port"), (node.raft_addr, "--raft-port")]);
+        addresses.extend(port_check::engine_api(&node.authrpc));
     }
+    port_check::check_all_are_free(&addresses)?;
+    let reserved: Vec<_> = addresses.iter().map(|(address, _)| address.port()).collect();
     let listener =
         listen_addresses::bind_cluster_address(&args, &reserved, &mut plan.last_run.cluster_port)?;
     if let Some(seed) = seed {

@@ -4,6 +4,7 @@ use crate::{
     datadir::DevDatadirGuard,
     fork::PersistentForkSetup,
     open_chain::{self, OpenedDevChain},
+    port_check,
     seeding::{ChainSeed, SeededMember},
     standalone_node::StandaloneNode,
     startup_banner::{
@@ -44,7 +45,9 @@ pub fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result<ExitCo
     let mut node_args = NodeArgs::for_development(&args.shared, &args.chain, args.host)?;
     install_budget(args.chain.resources.budget())?;
     let rpc_addr = SocketAddr::new(args.host, args.port);
-    ports::check_port_is_free(rpc_addr, "--port")?;
+    let mut addresses = vec![(rpc_addr, "--port")];
+    addresses.extend(port_check::engine_api(&args.shared.authrpc));
+    port_check::check_all_are_free(&addresses)?;
     let directory = &DevDatadirGuard::new(args.chain.datadir.clone(), "dev")?;
     let datadir = directory.path.clone();
     let checks_block_time =

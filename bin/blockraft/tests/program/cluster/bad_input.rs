@@ -31,6 +31,42 @@ fn startup_error_reports_the_port_in_use() {
 }
 
 #[test]
+fn busy_engine_api_port_is_reported_with_its_flag() {
+    let port = reserve_ports(1);
+    let _taken = TcpListener::bind(("127.0.0.1", port)).unwrap();
+    for command in ["dev", "devnet"] {
+        let arguments = [command, "--port", "0", "--authrpc.port", &port.to_string()];
+        let text = expect_failure(&mut blockraft_command(&arguments));
+        let advice =
+            format!("127.0.0.1:{port} is not free; choose another port with --authrpc.port");
+        assert!(text.contains(&advice), "{text}");
+    }
+}
+
+#[test]
+fn overlapping_ports_are_refused_before_a_node_starts() {
+    let first = reserve_ports(4);
+    let second = first + 1;
+    for (arguments, flags) in [
+        (format!("dev --port {second} --authrpc.port {second}"), "--port and --authrpc.port"),
+        (format!("devnet --port {first} --raft-port {second}"), "--raft-port and --port"),
+        (
+            format!("devnet --port {first} --raft-port 0 --authrpc.port {second}"),
+            "--authrpc.port and --port",
+        ),
+        (
+            format!("devnet --port 0 --raft-port {second} --authrpc.port {first}"),
+            "--raft-port and --authrpc.port",
+        ),
+    ] {
+        let text =
+            expect_failure(&mut blockraft_command(&arguments.split(' ').collect::<Vec<_>>()));
+        assert!(text.contains(&format!("{flags} both need port {second};")), "{text}");
+        assert!(!text.contains("starting"), "{text}");
+    }
+}
+
+#[test]
 fn data_directory_with_a_different_genesis_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let genesis = |chain_id: u64| {
