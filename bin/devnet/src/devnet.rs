@@ -22,7 +22,7 @@ use crate::{
     },
     team_key,
 };
-use anyhow::{Context, ensure};
+use anyhow::{anyhow, ensure};
 use blockraft_host::{
     datadir::devnet_node_dirs,
     ports::locally_reachable_address,
@@ -250,10 +250,11 @@ fn reconcile_node_count(
     let Some(recorded) = plan.last_run.node_count.filter(|recorded| *recorded != count) else {
         return started;
     };
-    let leader = started.with_context(|| {
-        format!(
-            "--nodes {count} differs from this devnet's {recorded} nodes; remove --nodes and change the members with \
-             `blockraft member`, or use a new --datadir"
+    // The advice comes last, because a node's log may end with advice that does not suit a devnet.
+    let leader = started.map_err(|error| {
+        anyhow!(
+            "{error:#}\n--nodes {count} differs from this devnet's node count, {recorded}. Nothing was \
+             deleted: remove --nodes and change the members with `blockraft member`, or use a new --datadir"
         )
     })?;
     if count < recorded {

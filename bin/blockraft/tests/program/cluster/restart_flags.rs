@@ -412,6 +412,18 @@ async fn no_flag_is_silently_ignored_on_restart() {
     }
 }
 
+#[test]
+fn refusal_of_more_nodes_ends_with_the_advice_for_a_devnet() {
+    let folder = tempfile::tempdir().unwrap();
+    let start = |count: u16| {
+        DevCommandRun::start(folder.path(), &format!("devnet --datadir d -p 0 --nodes {count}"))
+    };
+    assert!(!start(1).banner.is_null());
+    let refused = start(2);
+    let last: Value = serde_json::from_str(refused.startup_stderr.lines().last().unwrap()).unwrap();
+    assert!(last["error"].as_str().unwrap().ends_with("or use a new --datadir"), "{last}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn data_directory_alone_restores_chain_accounts_and_listen_address() {
     for (command, more) in [("dev", ""), ("devnet", "--nodes 2")] {
