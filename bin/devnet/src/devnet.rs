@@ -15,7 +15,7 @@ mod supervisor;
 
 use crate::{
     datadir::DevDatadirGuard,
-    open_chain, port_check,
+    open_chain,
     seeding::ChainSeed,
     startup_banner::{
         self, BannerAccess, BannerNodeEntry, BannerTestAccess, DevnetStartupBanner, StartupBanner,
@@ -25,14 +25,14 @@ use crate::{
 use anyhow::{anyhow, ensure};
 use blockraft_host::{
     datadir::devnet_node_dirs,
-    ports::locally_reachable_address,
+    ports::{self, locally_reachable_address},
     runtimes::{create_runtime, start_compute_threads},
     signals,
 };
 use blockraft_load::load_generator::{LoadGenerator, RoundRobinClient};
 use blockraft_member::{
     artifact_store::ArtifactDirectories, devnet_control_socket::is_devnet_running,
-    last_run_settings::LastRunSettings,
+    engine_api::engine_api_listener, last_run_settings::LastRunSettings,
 };
 use blockraft_node::operator_api::is_node_running;
 use blockraft_options::{DevnetArgs, DevnetCommand};
@@ -91,13 +91,13 @@ pub fn run(
     }
     let seed = ChainSeed::for_devnet(&mut args, &directory.path)?;
     let mut plan = runtime.block_on(DevnetLaunchPlan::new(&args, given, directory.path.clone()))?;
-    let mut addresses = Vec::new();
+    let mut listeners = Vec::new();
     for node in &plan.nodes {
-        addresses.extend([(node.rpc_addr, "--port"), (node.raft_addr, "--raft-port")]);
-        addresses.extend(port_check::engine_api(&node.authrpc));
+        listeners.extend([(node.rpc_addr, "--port"), (node.raft_addr, "--raft-port")]);
+        listeners.extend(engine_api_listener(&node.authrpc));
     }
-    port_check::check_all_are_free(&addresses)?;
-    let reserved: Vec<_> = addresses.iter().map(|(address, _)| address.port()).collect();
+    ports::check_ports_are_free(&listeners)?;
+    let reserved: Vec<_> = listeners.iter().map(|(address, _)| address.port()).collect();
     let listener =
         listen_addresses::bind_cluster_address(&args, &reserved, &mut plan.last_run.cluster_port)?;
     if let Some(seed) = seed {

@@ -19,7 +19,6 @@ pub mod devnet_rpc_fallback;
 pub mod fork;
 mod hardforks;
 mod open_chain;
-mod port_check;
 mod seeding;
 pub mod single_node;
 mod standalone_node;

@@ -4,7 +4,6 @@ use crate::{
     datadir::DevDatadirGuard,
     fork::PersistentForkSetup,
     open_chain::{self, OpenedDevChain},
-    port_check,
     seeding::{ChainSeed, SeededMember},
     standalone_node::StandaloneNode,
     startup_banner::{
@@ -18,7 +17,10 @@ use blockraft_host::{
     runtimes::{create_runtime, create_standalone_runtime, install_budget},
     signals,
 };
-use blockraft_member::{artifact_store::ArtifactDirectories, init, node::serve_until_stopped};
+use blockraft_member::{
+    artifact_store::ArtifactDirectories, engine_api::engine_api_listener, init,
+    node::serve_until_stopped,
+};
 use blockraft_options::{BlockTimeMs, DevNodeArgs, NodeArgs};
 use blockraft_rpc::DevChainRpcOptions;
 use blockraft_terminal::{
@@ -45,9 +47,9 @@ pub fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result<ExitCo
     let mut node_args = NodeArgs::for_development(&args.shared, &args.chain, args.host)?;
     install_budget(args.chain.resources.budget())?;
     let rpc_addr = SocketAddr::new(args.host, args.port);
-    let mut addresses = vec![(rpc_addr, "--port")];
-    addresses.extend(port_check::engine_api(&args.shared.authrpc));
-    port_check::check_all_are_free(&addresses)?;
+    let mut listeners = vec![(rpc_addr, "--port")];
+    listeners.extend(engine_api_listener(&args.shared.authrpc));
+    ports::check_ports_are_free(&listeners)?;
     let directory = &DevDatadirGuard::new(args.chain.datadir.clone(), "dev")?;
     let datadir = directory.path.clone();
     let checks_block_time =

@@ -1,6 +1,6 @@
 //! Parses and selects local listen addresses, and checks that their ports are free.
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use blockraft_dialler::bind_tcp_listener;
 use nix::errno::Errno;
 use std::{
@@ -22,6 +22,34 @@ pub fn loopback_address(base: u16, offset: u16) -> anyhow::Result<SocketAddr> {
 /// Fails if an address is in use, and names the flag to change.
 pub fn check_port_is_free(address: SocketAddr, flag: &str) -> anyhow::Result<()> {
     bind_tcp_listener(address).map(drop).map_err(|error| explain_bind_error(error, address, flag))
+}
+
+/// Fails if one of `listeners` is in use, or if two overlap. Each has the flag that sets its port.
+pub fn check_ports_are_free(listeners: &[(SocketAddr, &str)]) -> anyhow::Result<()> {
+    ensure_no_overlap(listeners)?;
+    listeners.iter().try_for_each(|&(address, flag)| check_port_is_free(address, flag))
+}
+
+/// Fails if two of `listeners` cannot be bound at the same time, and names their flags.
+pub fn ensure_no_overlap(listeners: &[(SocketAddr, &str)]) -> anyhow::Result<()> {
+    for (index, &(address, flag)) in listeners.iter().enumerate() {
+        let earlier = listeners[..index].iter().find(|(other, _)| overlap(*other, address));
+        if let Some((_, earlier_flag)) = earlier {
+            let port = address.port();
+            bail!(
+                "{earlier_flag} and {flag} both need port {port}; choose ports that do not overlap"
+            );
+        }
+    }
+    Ok(())
+}
+
+fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
+    // `[::]` also accepts IPv4.
+    let covers = |outer: IpAddr, inner: IpAddr| {
+        outer == inner || (outer.is_unspecified() && (outer.is_ipv6() || inner.is_ipv4()))
+    };
+    a.port() != 0 && a.port() == b.port() && (covers(a.ip(), b.ip()) || covers(b.ip(), a.ip()))
 }
 
 /// Adds advice to a failure to bind `address`. `flag` is the command-line flag that sets its port.
@@ -112,6 +140,23 @@ mod tests {
         assert_eq!(addresses.len(), 500);
         for address in addresses {
             bind_tcp_listener(address).unwrap();
+        }
+    }
+
+    #[test]
+    fn listeners_overlap_if_they_share_a_port_and_an_address() {
+        for (a, b, expected) in [
+            ("127.0.0.1:1", "127.0.0.1:1", true),
+            ("0.0.0.0:1", "127.0.0.1:1", true),
+            ("[::]:1", "127.0.0.1:1", true),
+            ("[::]:1", "[::1]:1", true),
+            ("0.0.0.0:1", "[::1]:1", false),
+            ("127.0.0.1:1", "127.0.0.2:1", false),
+            ("127.0.0.1:1", "127.0.0.1:2", false),
+            ("127.0.0.1:0", "127.0.0.1:0", false),
+        ] {
+            let (a, b) = (a.parse().unwrap(), b.parse().unwrap());
+            assert_eq!([overlap(a, b), overlap(b, a)], [expected; 2], "{a} and {b}");
         }
     }
 

@@ -52,6 +52,11 @@ pub fn engine_api_address(args: &AuthRpcArgs) -> SocketAddr {
     )
 }
 
+/// Returns the Engine API's address and the flag that sets its port, if the API is enabled.
+pub fn engine_api_listener(args: &AuthRpcArgs) -> Option<(SocketAddr, &'static str)> {
+    args.is_enabled().then(|| (engine_api_address(args), "--authrpc.port"))
+}
+
 /// Returns the path of the JWT secret file.
 pub fn jwt_secret_path(args: &AuthRpcArgs, datadir: &Path) -> PathBuf {
     args.jwtsecret.clone().unwrap_or_else(|| datadir.join(JWT_SECRET_FILE))

@@ -307,6 +307,9 @@ pub fn build_node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
     };
     let raft_addr = raft_addr
         .context("no listen address for peer connections is configured: specify --raft-addr")?;
+    let mut listeners = vec![(rpc_addr, "--rpc-addr"), (raft_addr, "--raft-addr")];
+    listeners.extend(engine_api::engine_api_listener(&args.shared.authrpc));
+    ports::ensure_no_overlap(&listeners)?;
     if members.is_empty() {
         terminal_output::print_progress(
             "no members configured: this node will resume its existing cluster membership, or wait to be added to a cluster",

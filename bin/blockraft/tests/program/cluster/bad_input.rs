@@ -14,6 +14,8 @@ use std::{
     time::Duration,
 };
 
+const GENESIS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../genesis/dev.json");
+
 /// Runs a command that must fail, and returns its standard error.
 fn expect_failure(command: &mut Command) -> String {
     let Output { status, stdout, stderr } = command.output().unwrap();
@@ -64,6 +66,17 @@ fn overlapping_ports_are_refused_before_a_node_starts() {
         assert!(text.contains(&format!("{flags} both need port {second};")), "{text}");
         assert!(!text.contains("starting"), "{text}");
     }
+}
+
+#[test]
+fn node_refuses_one_port_for_rpc_and_raft() {
+    let dir = tempfile::tempdir().unwrap();
+    let port = reserve_ports(1);
+    let address = format!("127.0.0.1:{port}");
+    let mut command = blockraft_command(&["node", "--node-id", "1", "--genesis", GENESIS_PATH]);
+    command.args(["--rpc-addr", &address, "--raft-addr", &address, "--datadir"]).arg(dir.path());
+    let text = expect_failure(&mut command);
+    assert!(text.contains(&format!("--rpc-addr and --raft-addr both need port {port};")), "{text}");
 }
 
 #[test]
