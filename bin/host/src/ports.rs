@@ -49,7 +49,8 @@ fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
     let covers = |outer: IpAddr, inner: IpAddr| {
         outer == inner || (outer.is_unspecified() && (outer.is_ipv6() || inner.is_ipv4()))
     };
-    a.port() != 0 && a.port() == b.port() && (covers(a.ip(), b.ip()) || covers(b.ip(), a.ip()))
+    let (a_ip, b_ip) = (a.ip().to_canonical(), b.ip().to_canonical());
+    a.port() != 0 && a.port() == b.port() && (covers(a_ip, b_ip) || covers(b_ip, a_ip))
 }
 
 /// Adds advice to a failure to bind `address`. `flag` is the command-line flag that sets its port.
@@ -150,6 +151,7 @@ mod tests {
             ("0.0.0.0:1", "127.0.0.1:1", true),
             ("[::]:1", "127.0.0.1:1", true),
             ("[::]:1", "[::1]:1", true),
+            ("[::ffff:127.0.0.1]:1", "127.0.0.1:1", true),
             ("0.0.0.0:1", "[::1]:1", false),
             ("127.0.0.1:1", "127.0.0.2:1", false),
             ("127.0.0.1:1", "127.0.0.1:2", false),
