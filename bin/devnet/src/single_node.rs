@@ -18,8 +18,7 @@ use blockraft_host::{
     signals,
 };
 use blockraft_member::{
-    artifact_store::ArtifactDirectories, engine_api::engine_api_listener, init,
-    node::serve_until_stopped,
+    artifact_store::ArtifactDirectories, engine_api, init, node::serve_until_stopped,
 };
 use blockraft_options::{BlockTimeMs, DevNodeArgs, NodeArgs};
 use blockraft_rpc::DevChainRpcOptions;
@@ -44,11 +43,12 @@ pub fn run(mut args: DevNodeArgs, format: OutputFormat) -> anyhow::Result<ExitCo
         start_logging();
     }
     args.shared.key.open_test_methods |= args.chain.datadir.is_none();
+    args.shared.authrpc = engine_api::authrpc_args_for_node(&args.shared.authrpc, 0)?;
     let mut node_args = NodeArgs::for_development(&args.shared, &args.chain, args.host)?;
     install_budget(args.chain.resources.budget())?;
     let rpc_addr = SocketAddr::new(args.host, args.port);
     let mut listeners = vec![(rpc_addr, "--port")];
-    listeners.extend(engine_api_listener(&args.shared.authrpc));
+    listeners.extend(engine_api::engine_api_listener(&args.shared.authrpc));
     ports::check_ports_are_free(&listeners)?;
     let directory = &DevDatadirGuard::new(args.chain.datadir.clone(), "dev")?;
     let datadir = directory.path.clone();

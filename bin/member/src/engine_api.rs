@@ -2,7 +2,7 @@
 
 use alloy_primitives::B256;
 use anyhow::Context;
-use blockraft_host::text_file;
+use blockraft_host::{ports, text_file};
 use blockraft_launch::EngineApiConfig;
 use blockraft_options::AuthRpcArgs;
 use blockraft_rpc::JwtSecret;
@@ -75,12 +75,14 @@ pub fn shared_devnet_authrpc_args(args: &AuthRpcArgs, root: &Path) -> anyhow::Re
     })
 }
 
-/// Returns the Engine API arguments of one devnet node, whose port is the shared one plus `offset`.
+/// Returns the Engine API arguments of one node of a development chain. Its port is the shared one
+/// plus `offset`, or a free one if the shared one is 0.
 pub fn authrpc_args_for_node(shared: &AuthRpcArgs, offset: u16) -> anyhow::Result<AuthRpcArgs> {
-    let port = shared.port.map(|port| {
-        port.checked_add(offset).context(
+    let port = shared.port.map(|port| match port {
+        0 => ports::find_free_loopback_address(&[]).map(|address| address.port()),
+        _ => port.checked_add(offset).context(
             "--authrpc.port is too high to give each node its own port: choose a lower one",
-        )
+        ),
     });
     Ok(AuthRpcArgs { port: port.transpose()?, ..shared.clone() })
 }

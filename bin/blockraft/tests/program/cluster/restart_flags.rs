@@ -413,6 +413,20 @@ async fn no_flag_is_silently_ignored_on_restart() {
 }
 
 #[test]
+fn engine_api_port_zero_selects_free_ports_that_the_banner_names() {
+    for (command, count) in [("dev", 1), ("devnet --nodes 2", 2)] {
+        let folder = tempfile::tempdir().unwrap();
+        let run = DevCommandRun::start(folder.path(), &format!("{command} -p 0 --authrpc.port 0"));
+        let nodes = run.banner["nodes"].as_array().unwrap();
+        assert_eq!(nodes.len(), count);
+        for node in nodes {
+            let url = node["engineApi"]["url"].as_str().unwrap();
+            std::net::TcpStream::connect(url.trim_start_matches("http://")).expect(url);
+        }
+    }
+}
+
+#[test]
 fn refusal_of_more_nodes_ends_with_the_advice_for_a_devnet() {
     let folder = tempfile::tempdir().unwrap();
     let start = |count: u16| {
