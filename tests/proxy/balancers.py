@@ -4,12 +4,15 @@
 Usage: balancers.py. Needs HAProxy, OpenSSL and nginx; NGINX_PROGRAM names the latter if it is not where Debian puts it.
 """
 
+import ctypes
 import json
 import os
+import re
 import select
 import signal
 import socket
 import ssl
+import struct
 import subprocess
 import sys
 import tempfile
@@ -22,6 +25,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from support import Process, RpcClient, free_ports, until
 
 BALANCERS = Path(__file__).resolve().parents[2] / "etc/balancers"
+CHART_TEMPLATE = BALANCERS.parent / "helm/blockraft/templates/_balancer.tpl"
+# Linux's socket options, which Python does not name.
+SO_ATTACH_FILTER, SO_DETACH_FILTER = 26, 27
 REASONS = {"ready": [], "draining": ["this node is stopping"], "unready": ["no leader"]}
 CLIENTS = [f"127.0.0.{number}" for number in range(2, 42)]
 # The headers of both sides of the handshake in RFC 6455.
@@ -118,6 +124,18 @@ def check_failover(before: dict[str, int], after: dict[str, int], failed: int) -
     """Checks that all members had clients, and that exactly those of the failed one have moved."""
     assert len(set(before.values())) == 3, before
     assert all((after[source] != member) == (member == failed) for source, member in before.items()), (before, after)
+
+
+def check_lost_packet(members: list[Member], port: int) -> None:
+    """Checks that a client stays at its member if the first packet of the balancer's connection is lost."""
+    served = open_request(port, "", "/")[1]
+    listener = members[served - port].socket
+    # One instruction of BPF, `ret #0`, drops every packet.
+    program = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
+    listener.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(program)))
+    # The outage is too short for two failed probes.
+    threading.Timer(0.3, listener.setsockopt, (socket.SOL_SOCKET, SO_DETACH_FILTER, 0)).start()
+    assert open_request(port, "", "/")[1] == served, "a lost packet has moved a client"
 
 
 def check_haproxy(members, port):
@@ -223,13 +241,21 @@ def main():
             until("nginx serves", lambda: RpcClient(port + 3).request("/livez"))
             for path in ["/", "/a-key", "/a%20key?query=1"]:
                 assert open_request(port, UPGRADE, path)[2] == path
+            check_lost_packet(members, port)
             before = assignments(port)
             members[0].shutdown()
             members[0].server_close()
             check_failover(before, assignments(port), port)
             members[0] = Member(port)
 
-        with start_haproxy(work, configure("haproxy.cfg", port).replace("inter 500ms", "inter 100ms")) as proxy:
+        shipped = configure("haproxy.cfg", port)
+        with start_haproxy(work, shipped):
+            members[0].enter("ready")
+            check_lost_packet(members, port)
+        timeouts = [re.findall(r"timeout connect (\w+)", text) for text in [shipped, CHART_TEMPLATE.read_text()]]
+        assert timeouts[0] == timeouts[1], f"the chart's balancer has another timeout: {timeouts}"
+
+        with start_haproxy(work, shipped.replace("inter 500ms", "inter 100ms")) as proxy:
             check_reloads(proxy, members, port)
             check_haproxy(members, port)
         check_https(work)

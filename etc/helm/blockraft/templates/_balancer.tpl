@@ -9,7 +9,7 @@ global
 defaults
   mode http
   log global
-  timeout connect 1s
+  timeout connect 1200ms              # TCP repeats a lost first packet after 1 s, which must not move a client
   timeout client 60s
   timeout server 80s                  # a forwarder may retry for 45 s, and a receipt may take 30 s more
   timeout tunnel 1h                   # WebSocket; the nodes ping every 30 s
