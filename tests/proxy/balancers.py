@@ -17,6 +17,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -134,8 +135,10 @@ def check_lost_packet(members: list[Member], port: int) -> None:
     program = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
     listener.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(program)))
     # The outage is too short for two failed probes.
+    started_at = time.monotonic()
     threading.Timer(0.3, listener.setsockopt, (socket.SOL_SOCKET, SO_DETACH_FILTER, 0)).start()
     assert open_request(port, "", "/")[1] == served, "a lost packet has moved a client"
+    assert time.monotonic() - started_at >= 0.3, "no packet was lost"
 
 
 def check_haproxy(members, port):
