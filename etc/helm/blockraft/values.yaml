@@ -103,7 +103,7 @@ forwarders:
     prometheus.io/path: /forwarder/metrics
   balancers:
     # An official image of HAProxy 2.6 or later.
-    image: docker.io/library/haproxy:3.2
+    image: docker.io/library/haproxy:3.4
     replicas: 2
     resources:
       requests: { cpu: 100m, memory: 128Mi }
