@@ -24,6 +24,7 @@ CHART = ROOT / "etc/helm/blockraft"
 NAMESPACE = f"blockraft-test-{secrets.token_hex(4)}"
 WAIT_SECONDS = 300
 TRANSFER_COUNT_MAX = 5000
+CONNECTING_SECONDS = 20
 TEST_COUNTS = {"members": 3, "forwarders": 1}
 
 
@@ -200,6 +201,11 @@ class ForwarderClient:
         self.record("nonce", int(self.call("eth_getTransactionCount", self.sender, "latest"), 16))
         self.record("block", int(self.call("eth_blockNumber"), 16))
 
+    def read_for(self, seconds: float) -> None:
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
+            self.record("block", int(self.call("eth_blockNumber"), 16))
+
     def pay_until(self, stop: threading.Event) -> None:
         """Pays until `stop` is set, and once more afterwards."""
         self.transfer_seconds = []
@@ -322,6 +328,10 @@ def test_forwarders(front: Release) -> None:
 
     senders = front.call(None, "eth_accounts")
     clients = [ForwarderClient(front, senders[1], keep_alive=True), ForwarderClient(front, senders[2], keep_alive=False)]
+    # Many connections draw the source ports with which the balancers have probed the new Services.
+    with served_without_errors("many connections", clients), ThreadPoolExecutor() as pool:
+        readers = [ForwarderClient(front, senders[0], keep_alive=False) for _ in range(3)]
+        list(pool.map(lambda reader: reader.read_for(CONNECTING_SECONDS), readers))
     with served_without_errors("failover of the leader", clients):
         before = front.call(1, "blockraft_status")
         run("kubectl", "delete", "pod", f"{front.name}-{before['leader']}", "--now")

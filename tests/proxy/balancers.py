@@ -27,8 +27,6 @@ from support import Process, RpcClient, free_ports, until
 BALANCERS = Path(__file__).resolve().parents[2] / "etc/balancers"
 # Linux's socket options, which Python does not name.
 SO_ATTACH_FILTER, SO_DETACH_FILTER = 26, 27
-# The instructions of a socket's filter, which sees a packet from its TCP header on.
-BPF_LOAD_HALF_WORD, BPF_JUMP_IF_EQUAL, BPF_KEEP_BYTES = 0x28, 0x15, 0x06
 REASONS = {"ready": [], "draining": ["this node is stopping"], "unready": ["no leader"]}
 CLIENTS = [f"127.0.0.{number}" for number in range(2, 42)]
 # The headers of both sides of the handshake in RFC 6455.
@@ -127,23 +125,13 @@ def check_failover(before: dict[str, int], after: dict[str, int], failed: int) -
     assert all((after[source] != member) == (member == failed) for source, member in before.items()), (before, after)
 
 
-def drop_packets(listener: socket.socket, source_ports: list[int] | None = None) -> None:
-    """Makes a listener ignore the packets from some ports, or from all. A later call replaces the choice."""
-    instructions = []
-    if source_ports is not None:
-        instructions.append((BPF_LOAD_HALF_WORD, 0, 0, 0))
-        instructions += [(BPF_JUMP_IF_EQUAL, len(source_ports) - index, 0, port) for index, port in enumerate(source_ports)]
-        instructions.append((BPF_KEEP_BYTES, 0, 0, 0xFFFF_FFFF))
-    instructions.append((BPF_KEEP_BYTES, 0, 0, 0))
-    program = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *instruction) for instruction in instructions))
-    listener.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", len(instructions), ctypes.addressof(program)))
-
-
 def check_lost_packet(members: list[Member], port: int) -> None:
     """Checks that a client stays at its member if the first packet of the balancer's connection is lost."""
     served = open_request(port, "", "/")[1]
     listener = members[served - port].socket
-    drop_packets(listener)
+    # One instruction of BPF, `ret #0`, drops every packet.
+    program = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
+    listener.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(program)))
     # The outage is too short for two failed probes.
     started_at = time.monotonic()
     threading.Timer(0.3, listener.setsockopt, (socket.SOL_SOCKET, SO_DETACH_FILTER, 0)).start()

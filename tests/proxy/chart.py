@@ -13,9 +13,7 @@ import ssl
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from urllib.parse import quote
@@ -25,14 +23,20 @@ import yaml
 
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "tests"))
-from balancers import UPGRADE, Member, assignments, check_failover, drop_packets, make_certificate, open_request, read_metrics
+from balancers import (
+    UPGRADE,
+    Member,
+    assignments,
+    check_failover,
+    check_lost_packet,
+    make_certificate,
+    open_request,
+)
 from support import Json, Process, RpcClient, free_ports, until
 
 QUIET = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
 # More than the 100 addresses for each pod that kube-proxy remembers.
 CLIENTS = [f"127.0.{subnet}.{host}" for subnet in (1, 2) for host in range(1, 201)]
-# The state of a connection in /proc/net/tcp.
-TCP_SYN_SENT = "02"
 
 
 def render(**forwarders: Json) -> list[Json]:
@@ -42,14 +46,17 @@ def render(**forwarders: Json) -> list[Json]:
 
 
 @contextmanager
-def run_balancer(work: Path, resources: list[Json], first_forwarder: int, port: int) -> Iterator[None]:
-    """Runs a balancer's command, with its volumes in `work`. It serves clients at `port`, and its metrics at the next one."""
+def run_balancer(work: Path, resources: list[Json], first_forwarder: int, port: int, probe_port: int | None = None) -> Iterator[None]:
+    """Runs a balancer's command, with its volumes in `work`. It serves clients at `port`, and its metrics at the next one.
+
+    Both ports of a forwarder's Service lead to that forwarder, unless `probe_port` gets the probes.
+    """
     files = next(resource["data"] for resource in resources if resource["kind"] == "ConfigMap")
     for name, rendered in files.items():
         text = re.sub(r"test-forwarder-(\d):8544", lambda match: f"127.0.0.1:{first_forwarder + int(match[1]) - 1}", rendered)
         for old, new in [
             (":::8544 v4v6", f"127.0.0.1:{port}"), (":::8405 v4v6", f"127.0.0.1:{port + 1}"), ("/tls/", f"{work}/"), ("/balancer/", f"{work}/"),
-            ("sleep 10", "sleep 1"),
+            ("sleep 10", "sleep 1"), (" port 8543", f" port {probe_port}" if probe_port else ""),
         ]:
             text = text.replace(old, new)
         (work / name).write_text(text)
@@ -88,49 +95,29 @@ def check_placement(work: Path) -> None:
         check_failover(before, assignments(port, CLIENTS), port)
 
 
-def find_connecting_ports(destination: int) -> list[int]:
-    """Returns the source ports of the connections that wait for an answer from a port."""
-    rows = (line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:])
-    return [int(row[1][-4:], 16) for row in rows if row[3] == TCP_SYN_SENT and int(row[2][-4:], 16) == destination]
+def check_probe_port(work: Path) -> None:
+    """Checks that probes and requests use different ports of a forwarder's Service, which lead to the same port of its pod."""
+    resources = render(replicas=1)
+    service = next(resource for resource in resources if (resource["kind"], resource["metadata"]["name"]) == ("Service", "test-forwarder-1"))
+    assert {entry["port"]: entry["targetPort"] for entry in service["spec"]["ports"]} == {8544: "rpc", 8543: "rpc"}
 
-
-def check_hung_connection(forwarders: list[Member], port: int) -> None:
-    """Checks that a client stays at its forwarder if one source port cannot reach it, as after a stale entry in conntrack."""
-    served = open_request(port, "", "/")[1]
-    listener = forwarders[served - port].socket
-
-    def hang_request() -> bool:
-        """Returns whether the request's connection hung, and not only that of a probe."""
-        until("the end of earlier attempts", lambda: not find_connecting_ports(served))
-        drop_packets(listener)
-        started_at = time.monotonic()
-        with ThreadPoolExecutor(1) as pool:
-            request = pool.submit(open_request, port, "", "/")
-            drop_packets(listener, until("a connection", lambda: find_connecting_ports(served), interval=0.005))
-            assert request.result()[1] == served, "a hung connection has moved a client"
-        drop_packets(listener, [])
-        return time.monotonic() - started_at > 0.4
-
-    assert any(hang_request() for _ in range(10)), "no request's connection hung"
-
-
-def check_hung_connections(work: Path) -> None:
     port = free_ports(5)
-    forwarders = [Member(port + offset) for offset in range(2)]
-    for spread_clients in (False, True):
-        with run_balancer(work, render(spreadClients=spread_clients), port, port + 3):
-            for state in ("ready", "unready"):
-                forwarders[0].state = state
-                forwarders[1].enter(state)
-                check_hung_connection(forwarders, port)
-        forwarders[0].state = forwarders[1].state = "ready"
+    requested, probed = Member(port), Member(port + 1)
+    with run_balancer(work, resources, port, port + 3, probe_port=port + 1):
+        for state in ("ready", "unready"):
+            probed.enter(state)
+            assert open_request(port, "", "/")[1] == port
+    assert requested.probe_count == 0, "a probe has used the port for requests"
 
 
 def check_failures(work: Path) -> None:
-    """Checks that only a hung forwarder loses its running requests, and that a new request leaves a crashed one at once."""
+    """Checks that a lost packet moves no client, that only a hung forwarder loses its requests, and that new ones leave a crashed one."""
     port = free_ports(5)
-    first, _ = (Member(port + offset) for offset in range(2))
+    first, _ = forwarders = [Member(port + offset) for offset in range(2)]
     with run_balancer(work, render(), port, port + 3):
+        first.enter("ready")
+        check_lost_packet(forwarders, port)
+
         for state, is_cut in [("draining", False), ("hung", True)]:
             held = [open_request(port, headers)[0] for headers in ["", UPGRADE]]
             first.enter(state)
@@ -141,7 +128,6 @@ def check_failures(work: Path) -> None:
         first.shutdown()
         first.server_close()
         assert open_request(port, "", "/")[1] == port + 1
-        assert read_metrics(port)['haproxy_backend_retry_warnings_total{proxy="forwarders"}'] == "0", "a request has waited for a retry"
 
 
 def check_renewal(work: Path) -> None:
@@ -220,7 +206,7 @@ def check_alerts(work: Path, binary: str) -> None:
 def main(binary: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         check_placement(Path(folder))
-        check_hung_connections(Path(folder))
+        check_probe_port(Path(folder))
         check_failures(Path(folder))
         check_renewal(Path(folder))
         check_alerts(Path(folder), binary)

@@ -9,22 +9,19 @@ global
 defaults
   mode http
   log global
-  timeout connect 500ms
+  timeout connect 1200ms              # TCP repeats a lost first packet after 1 s, which must not move a client
   timeout client 60s
   timeout server 80s                  # a forwarder may retry for 45 s, and a receipt may take 30 s more
   timeout tunnel 1h                   # WebSocket; the nodes ping every 30 s
   timeout check 2s
-  # A request tries its forwarder twice before it moves. One connection can hang although the forwarder is healthy: if its source port
-  # was used while the Service was new or led to a lost pod, the node's connection tracking misroutes that port for two minutes.
 {{- if include "blockraft.spreadsClients" . }}
   balance source
   hash-type consistent
-  option redispatch 2
 {{- else }}
   balance first
-  option redispatch 1                 # the first try goes to an alias, because HAProxy would pause before retrying the same server
 {{- end }}
-  retries 5
+  retries 3
+  option redispatch 1                 # each further try goes to another forwarder
   retry-on conn-failure               # nothing else: eth_sendTransaction and test methods must not reach a member twice
 
 frontend rpc
@@ -51,39 +48,24 @@ backend forwarders
   http-check connect default
   http-check send meth GET uri /readyz ver HTTP/1.1 hdr Host localhost hdr x-blockraft-own-readiness 1
   http-check expect error-status L7OKC status 200
-  default-server weight 100 check inter 500ms fall 2 rise 2 on-marked-down shutdown-sessions
+  default-server weight 100 check port 8543 inter 500ms fall 2 rise 2 on-marked-down shutdown-sessions
   {{- include "blockraft.haproxyServers" . }}
-  {{- include "blockraft.haproxyAliases" (dict "root" . "probes" "readiness") }}
 
 backend last_ones                     # no member is ready: reads go on
   option httpchk GET /livez
-  default-server weight 100 check inter 500ms fall 2 rise 2 on-marked-down shutdown-sessions
+  default-server weight 100 check port 8543 inter 500ms fall 2 rise 2 on-marked-down shutdown-sessions
   {{- include "blockraft.haproxyServers" . }}
-  {{- include "blockraft.haproxyAliases" (dict "root" . "probes" "last_ones") }}
 
-backend readiness                     # gets no requests: the pod's probe, the aliases and the alerts read it
+backend readiness                     # gets no requests: the pod's probe and the alerts read it
   option httpchk
   http-check send meth GET uri /readyz ver HTTP/1.1 hdr Host localhost hdr x-blockraft-own-readiness 1
-  default-server check inter 500ms fall 2 rise 2
+  default-server check port 8543 inter 500ms fall 2 rise 2
   {{- include "blockraft.haproxyServers" . }}
 {{- end -}}
 
 {{- define "blockraft.haproxyServers" -}}
 {{- range $id := untilStep 1 (int (add1 .Values.forwarders.replicas)) 1 }}
   server forwarder{{ $id }} {{ include "blockraft.forwarderName" $ }}-{{ $id }}:8544 id {{ $id }}
-{{- end }}
-{{- end -}}
-
-{{/*
-A second name for each forwarder, which gets a request's first try if the forwarder is up in the backend `probes`. Its weight keeps
-`balance first` from choosing it again. A hash cannot have aliases, because no rule can tell which forwarder it will choose.
-*/}}
-{{- define "blockraft.haproxyAliases" -}}
-{{- if not (include "blockraft.spreadsClients" .root) }}
-{{- range $id := untilStep 1 (int (add1 .root.Values.forwarders.replicas)) 1 }}
-  server alias{{ $id }} {{ include "blockraft.forwarderName" $.root }}-{{ $id }}:8544 weight 0 no-check track forwarder{{ $id }}
-  use-server alias{{ $id }} if { srv_is_up({{ $.probes }}/forwarder{{ $id }}) }
-{{- end }}
 {{- end }}
 {{- end -}}
 
