@@ -255,6 +255,12 @@ def count_requests_by_forwarder(release: Release) -> dict[str, int]:
     return counts
 
 
+def check_one_forwarder_has_served(release: Release) -> None:
+    counts = count_requests_by_forwarder(release)
+    assert sorted(count > 0 for count in counts.values()) == [False, True], f"not exactly one of two forwarders has served: {counts}"
+    print(f"kubernetes: one forwarder has served all {sum(counts.values())} requests", flush=True)
+
+
 def test_life_cycle(chain):
     with chain.under_load("install"):
         chain.install("founders=3")
@@ -328,10 +334,12 @@ def test_forwarders(front: Release) -> None:
 
     senders = front.call(None, "eth_accounts")
     clients = [ForwarderClient(front, senders[1], keep_alive=True), ForwarderClient(front, senders[2], keep_alive=False)]
-    # Many connections draw the source ports with which the balancers have probed the new Services.
+    # The balancers' first probes of the new Services leave stale entries in connection tracking, which no request may meet.
     with served_without_errors("many connections", clients), ThreadPoolExecutor() as pool:
         readers = [ForwarderClient(front, senders[0], keep_alive=False) for _ in range(3)]
         list(pool.map(lambda reader: reader.read_for(CONNECTING_SECONDS), readers))
+    check_one_forwarder_has_served(front)
+
     with served_without_errors("failover of the leader", clients):
         before = front.call(1, "blockraft_status")
         run("kubectl", "delete", "pod", f"{front.name}-{before['leader']}", "--now")
@@ -339,9 +347,7 @@ def test_forwarders(front: Release) -> None:
         assert front.call(1, "blockraft_status")["term"] > before["term"]
     with served_without_errors("rolling restart of the members", clients):
         front.upgrade("podAnnotations.revision=second")
-
-    counts = count_requests_by_forwarder(front)
-    assert sorted(count > 0 for count in counts.values()) == [False, True], f"not exactly one of two forwarders has served: {counts}"
+    check_one_forwarder_has_served(front)
 
     for workload, may_move in zip(workloads, [True, False], strict=True):
         with served_without_errors(f"rolling restart of {workload}", clients, may_move=may_move):

@@ -41,6 +41,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_GET(self):
         member = self.server
+        member.sources.append((self.path, self.client_address[1]))
         self.close_connection = True
         if member.state == "hung":
             member.probe_count += 1
@@ -73,6 +74,8 @@ class Member(ThreadingHTTPServer):
             self.socket = tls.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
         self.state, self.probe_count = "ready", 0
         self.forwarded_for: str | None = None
+        # The path and the source port of each request and probe.
+        self.sources: list[tuple[str, int]] = []
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def handle_error(self, request, client_address):

@@ -37,6 +37,8 @@ from support import Json, Process, RpcClient, free_ports, until
 QUIET = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
 # More than the 100 addresses for each pod that kube-proxy remembers.
 CLIENTS = [f"127.0.{subnet}.{host}" for subnet in (1, 2) for host in range(1, 201)]
+# The end of net.ipv4.ip_local_port_range in a new pod.
+EPHEMERAL_PORT_MAX = 60999
 
 
 def render(**forwarders: Json) -> list[Json]:
@@ -46,22 +48,19 @@ def render(**forwarders: Json) -> list[Json]:
 
 
 @contextmanager
-def run_balancer(work: Path, resources: list[Json], first_forwarder: int, port: int, probe_port: int | None = None) -> Iterator[None]:
-    """Runs a balancer's command, with its volumes in `work`. It serves clients at `port`, and its metrics at the next one.
-
-    Both ports of a forwarder's Service lead to that forwarder, unless `probe_port` gets the probes.
-    """
+def run_balancer(work: Path, resources: list[Json], first_forwarder: int, port: int, pod_ips: str = "127.0.0.1") -> Iterator[None]:
+    """Runs a balancer's command, with its volumes in `work`. It serves clients at `port`, and its metrics at the next one."""
     files = next(resource["data"] for resource in resources if resource["kind"] == "ConfigMap")
     for name, rendered in files.items():
         text = re.sub(r"test-forwarder-(\d):8544", lambda match: f"127.0.0.1:{first_forwarder + int(match[1]) - 1}", rendered)
         for old, new in [
             (":::8544 v4v6", f"127.0.0.1:{port}"), (":::8405 v4v6", f"127.0.0.1:{port + 1}"), ("/tls/", f"{work}/"), ("/balancer/", f"{work}/"),
-            ("sleep 10", "sleep 1"), (" port 8543", f" port {probe_port}" if probe_port else ""),
+            ("sleep 10", "sleep 1"), ("test-forwarder-1", "127.0.0.1"),
         ]:
             text = text.replace(old, new)
         (work / name).write_text(text)
 
-    with Process(["sh", work / "run.sh"], start_new_session=True, **QUIET) as balancer:
+    with Process(["sh", work / "run.sh"], env=os.environ | {"POD_IPS": pod_ips}, start_new_session=True, **QUIET) as balancer:
         try:
             until("the balancer is ready", lambda: RpcClient(port + 1).request("/readyz")[0] == 200)
             yield
@@ -95,19 +94,19 @@ def check_placement(work: Path) -> None:
         check_failover(before, assignments(port, CLIENTS), port)
 
 
-def check_probe_port(work: Path) -> None:
-    """Checks that probes and requests use different ports of a forwarder's Service, which lead to the same port of its pod."""
-    resources = render(replicas=1)
-    service = next(resource for resource in resources if (resource["kind"], resource["metadata"]["name"]) == ("Service", "test-forwarder-1"))
-    assert {entry["port"]: entry["targetPort"] for entry in service["spec"]["ports"]} == {8544: "rpc", 8543: "rpc"}
-
+def check_source_ports(work: Path) -> None:
+    """Checks that no probe has the source port of an earlier one, or a port that Linux could give to a request, in a dual-stack pod."""
     port = free_ports(5)
-    requested, probed = Member(port), Member(port + 1)
-    with run_balancer(work, resources, port, port + 3, probe_port=port + 1):
-        for state in ("ready", "unready"):
-            probed.enter(state)
+    forwarder = Member(port)
+    for pod_ips, state in [("127.0.0.1,::1", "ready"), ("::1,127.0.0.1", "unready")]:
+        forwarder.state = "ready"
+        with run_balancer(work, render(replicas=1), port, port + 3, pod_ips):
+            forwarder.sources = []
+            forwarder.enter(state)
             assert open_request(port, "", "/")[1] == port
-    assert requested.probe_count == 0, "a probe has used the port for requests"
+        probes = [source for path, source in forwarder.sources if path != "/"]
+        assert len(set(probes)) == len(probes), probes
+        assert min(probes) > EPHEMERAL_PORT_MAX, probes
 
 
 def check_failures(work: Path) -> None:
@@ -115,6 +114,8 @@ def check_failures(work: Path) -> None:
     port = free_ports(5)
     first, _ = forwarders = [Member(port + offset) for offset in range(2)]
     with run_balancer(work, render(), port, port + 3):
+        timeouts = [re.findall(r"timeout connect (\w+)", (folder / "haproxy.cfg").read_text()) for folder in (work, ROOT / "etc/balancers")]
+        assert timeouts[0] == timeouts[1], f"the chart's balancer has another timeout than the sample: {timeouts}"
         first.enter("ready")
         check_lost_packet(forwarders, port)
 
@@ -206,7 +207,7 @@ def check_alerts(work: Path, binary: str) -> None:
 def main(binary: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         check_placement(Path(folder))
-        check_probe_port(Path(folder))
+        check_source_ports(Path(folder))
         check_failures(Path(folder))
         check_renewal(Path(folder))
         check_alerts(Path(folder), binary)

@@ -41,6 +41,19 @@ frontend metrics
 backend forwarders
   # A forwarder that is not ready gets no new request, and finishes those that it has. Only one that fails /livez loses them.
   option httpchk
+  http-check disable-on-404           # as in the backend that it tracks
+  default-server weight 100 on-marked-down shutdown-sessions
+  {{- include "blockraft.haproxyServers" (dict "root" . "track" "health") }}
+
+backend last_ones                     # no member is ready: reads go on
+  default-server weight 100 on-marked-down shutdown-sessions
+  {{- include "blockraft.haproxyServers" (dict "root" . "track" "liveness") }}
+
+# The remaining backends get no requests. They probe from source ports of their own, and reuse each after four minutes at the earliest.
+# After a probe of a Service that is new or leads to a lost pod, the node's connection tracking misroutes its port for two minutes.
+# A request or a probe from that port would hang, and clients would leave a healthy forwarder.
+backend health
+  option httpchk
   http-check disable-on-404
   http-check connect default
   http-check send meth GET uri /livez ver HTTP/1.1 hdr Host localhost
@@ -48,30 +61,42 @@ backend forwarders
   http-check connect default
   http-check send meth GET uri /readyz ver HTTP/1.1 hdr Host localhost hdr x-blockraft-own-readiness 1
   http-check expect error-status L7OKC status 200
-  default-server weight 100 check port 8543 inter 500ms fall 2 rise 2 on-marked-down shutdown-sessions
-  {{- include "blockraft.haproxyServers" . }}
+  default-server check inter 500ms fall 2 rise 2 source "${POD_IP}:61000-61999"
+  {{- include "blockraft.haproxyServers" (dict "root" .) }}
 
-backend last_ones                     # no member is ready: reads go on
+backend liveness
   option httpchk GET /livez
-  default-server weight 100 check port 8543 inter 500ms fall 2 rise 2 on-marked-down shutdown-sessions
-  {{- include "blockraft.haproxyServers" . }}
+  default-server check inter 500ms fall 2 rise 2 source "${POD_IP}:62000-62999"
+  {{- include "blockraft.haproxyServers" (dict "root" .) }}
 
-backend readiness                     # gets no requests: the pod's probe and the alerts read it
+backend readiness                     # the pod's probe and the alerts read it
   option httpchk
   http-check send meth GET uri /readyz ver HTTP/1.1 hdr Host localhost hdr x-blockraft-own-readiness 1
-  default-server check port 8543 inter 500ms fall 2 rise 2
-  {{- include "blockraft.haproxyServers" . }}
+  default-server check inter 500ms fall 2 rise 2 source "${POD_IP}:63000-63999"
+  {{- include "blockraft.haproxyServers" (dict "root" .) }}
 {{- end -}}
 
+{{/* A server for each forwarder. With `track`, it has the state of its namesake in that backend. */}}
 {{- define "blockraft.haproxyServers" -}}
-{{- range $id := untilStep 1 (int (add1 .Values.forwarders.replicas)) 1 }}
-  server forwarder{{ $id }} {{ include "blockraft.forwarderName" $ }}-{{ $id }}:8544 id {{ $id }}
+{{- range $id := untilStep 1 (int (add1 .root.Values.forwarders.replicas)) 1 }}
+  server forwarder{{ $id }} {{ include "blockraft.forwarderName" $.root }}-{{ $id }}:8544 id {{ $id }}
+  {{- with $.track }} track {{ . }}/forwarder{{ $id }}{{ end }}
 {{- end }}
 {{- end -}}
 
 {{/* The command of a balancer. HAProxy takes over the shell's process, and reloads when Kubernetes has renewed the certificate. */}}
 {{- define "blockraft.haproxyScript" -}}
-{{- if .Values.forwarders.tlsSecret -}}
+# HAProxy uses source ports only with a specific address. Of a dual-stack pod's two, it needs the one in the family of the Services.
+until addresses="$(getent ahosts {{ include "blockraft.forwarderName" . }}-1)"; do
+    echo "waiting for the address of the Service {{ include "blockraft.forwarderName" . }}-1; check the cluster's DNS if this persists"
+    sleep 1
+done
+for own in "${POD_IPS%,*}" "${POD_IPS#*,}"; do
+    case "$own ${addresses%% *}" in
+        *.*" "*.* | *:*" "*:*) export POD_IP="$own" ;;
+    esac
+done
+{{ if .Values.forwarders.tlsSecret -}}
 loaded="$(cksum </tls/tls.crt)"
 while sleep 10; do
     current="$(cksum </tls/tls.crt)"

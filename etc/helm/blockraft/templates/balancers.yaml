@@ -57,6 +57,9 @@ spec:
         - name: balancer
           image: {{ quote $forwarders.balancers.image }}
           command: [sh, /balancer/run.sh]
+          env:
+            - name: POD_IPS
+              valueFrom: { fieldRef: { fieldPath: status.podIPs } }
           ports:
             - { name: rpc, containerPort: 8544 }
             - { name: metrics, containerPort: 8405 }

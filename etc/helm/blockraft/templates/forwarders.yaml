@@ -95,9 +95,6 @@ spec:
     statefulset.kubernetes.io/pod-name: {{ $podName }}-{{ $id }}
   ports:
     - { name: rpc, port: 8544, targetPort: rpc }
-    # A probe may be sent while this Service is new or leads to a lost pod. The node's connection tracking then misroutes that pair of
-    # ports for two minutes. A request with the same pair would hang, and move to another forwarder.
-    - { name: probes, port: 8543, targetPort: rpc }
 {{- end }}
 {{- range $id := untilStep 1 (int (add1 .Values.replicas)) 1 }}
 ---
