@@ -82,6 +82,8 @@ def check_placement(work: Path) -> None:
         forwarders[2].enter("unready")
         assert RpcClient(port + 4).request("/readyz")[0] == 503
         assert set(assignments(port, CLIENTS[:20]).values()) == {port}, "reads go on"
+        forwarders[0].enter("hung")
+        assert set(assignments(port, CLIENTS[:20]).values()) == {port + 1}, "reads leave a hung forwarder"
 
     for forwarder in forwarders:
         forwarder.state = "ready"
@@ -107,6 +109,13 @@ def check_source_ports(work: Path) -> None:
         probes = [source for path, source in forwarder.sources if path != "/"]
         assert len(set(probes)) == len(probes), probes
         assert min(probes) > EPHEMERAL_PORT_MAX, probes
+
+    # A backend opens up to four connections a second, and a stale entry lasts for 120 s.
+    sizes = [int(last) - int(first) for first, last in re.findall(r'source ".*:(\d+)-(\d+)"', (work / "haproxy.cfg").read_text())]
+    assert min(sizes) > 4 * 120, sizes
+
+    refused = subprocess.run(["sh", work / "run.sh"], env=os.environ | {"POD_IPS": "::1"}, capture_output=True, text=True, timeout=10, check=False)
+    assert "no address in the IP family" in refused.stderr, refused
 
 
 def check_failures(work: Path) -> None:

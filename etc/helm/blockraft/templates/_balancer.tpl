@@ -41,7 +41,7 @@ frontend metrics
 backend forwarders
   # A forwarder that is not ready gets no new request, and finishes those that it has. Only one that fails /livez loses them.
   option httpchk
-  http-check disable-on-404           # as in the backend that it tracks
+  http-check disable-on-404           # HAProxy lets a server track one that can drain only with these two lines
   default-server weight 100 on-marked-down shutdown-sessions
   {{- include "blockraft.haproxyServers" (dict "root" . "track" "health") }}
 
@@ -49,9 +49,9 @@ backend last_ones                     # no member is ready: reads go on
   default-server weight 100 on-marked-down shutdown-sessions
   {{- include "blockraft.haproxyServers" (dict "root" . "track" "liveness") }}
 
-# The remaining backends get no requests. They probe from source ports of their own, and reuse each after four minutes at the earliest.
-# After a probe of a Service that is new or leads to a lost pod, the node's connection tracking misroutes its port for two minutes.
-# A request or a probe from that port would hang, and clients would leave a healthy forwarder.
+# The remaining backends only send probes. If a Service is new or leads to a lost pod, the node's connection tracking misroutes a probe's
+# source port for two minutes. A request or a later probe from that port would hang, and clients would leave a healthy forwarder.
+# Each backend therefore goes through a range of its own, which takes more than three minutes. A reload starts it from the beginning.
 backend health
   option httpchk
   http-check disable-on-404
@@ -61,18 +61,18 @@ backend health
   http-check connect default
   http-check send meth GET uri /readyz ver HTTP/1.1 hdr Host localhost hdr x-blockraft-own-readiness 1
   http-check expect error-status L7OKC status 200
-  default-server check inter 500ms fall 2 rise 2 source "${POD_IP}:61000-61999"
+  default-server check inter 500ms fall 2 rise 2 source "${POD_IP}:61000-61900"
   {{- include "blockraft.haproxyServers" (dict "root" .) }}
 
 backend liveness
   option httpchk GET /livez
-  default-server check inter 500ms fall 2 rise 2 source "${POD_IP}:62000-62999"
+  default-server check inter 500ms fall 2 rise 2 source "${POD_IP}:62000-62900"
   {{- include "blockraft.haproxyServers" (dict "root" .) }}
 
 backend readiness                     # the pod's probe and the alerts read it
   option httpchk
   http-check send meth GET uri /readyz ver HTTP/1.1 hdr Host localhost hdr x-blockraft-own-readiness 1
-  default-server check inter 500ms fall 2 rise 2 source "${POD_IP}:63000-63999"
+  default-server check inter 500ms fall 2 rise 2 source "${POD_IP}:63000-63900"
   {{- include "blockraft.haproxyServers" (dict "root" .) }}
 {{- end -}}
 
@@ -86,7 +86,8 @@ backend readiness                     # the pod's probe and the alerts read it
 
 {{/* The command of a balancer. HAProxy takes over the shell's process, and reloads when Kubernetes has renewed the certificate. */}}
 {{- define "blockraft.haproxyScript" -}}
-# HAProxy uses source ports only with a specific address. Of a dual-stack pod's two, it needs the one in the family of the Services.
+trap 'exit 1' USR1 TERM
+# HAProxy uses source ports only with a specific address. A dual-stack pod has two, so choose the one in the IP family of the Services.
 until addresses="$(getent ahosts {{ include "blockraft.forwarderName" . }}-1)"; do
     echo "waiting for the address of the Service {{ include "blockraft.forwarderName" . }}-1; check the cluster's DNS if this persists"
     sleep 1
@@ -96,6 +97,7 @@ for own in "${POD_IPS%,*}" "${POD_IPS#*,}"; do
         *.*" "*.* | *:*" "*:*) export POD_IP="$own" ;;
     esac
 done
+: "${POD_IP:?this pod has no address in the IP family of the Services}"
 {{ if .Values.forwarders.tlsSecret -}}
 loaded="$(cksum </tls/tls.crt)"
 while sleep 10; do
