@@ -114,8 +114,24 @@ def check_source_ports(work: Path) -> None:
     sizes = [int(last) - int(first) for first, last in re.findall(r'source ".*:(\d+)-(\d+)"', (work / "haproxy.cfg").read_text())]
     assert min(sizes) > 4 * 120, sizes
 
-    refused = subprocess.run(["sh", work / "run.sh"], env=os.environ | {"POD_IPS": "::1"}, capture_output=True, text=True, timeout=10, check=False)
-    assert "no address in the IP family" in refused.stderr, refused
+
+def check_source_address() -> None:
+    """Checks that the balancer's command chooses the pod's address in the IP family of the Services, or stops."""
+    script = next(resource["data"]["run.sh"] for resource in render() if resource["kind"] == "ConfigMap")
+    script = script.replace("exec haproxy", 'echo "$POD_IP" #')
+    for service, pod_ips, expected in [
+        ("10.96.0.1", "10.0.0.2", "10.0.0.2"),
+        ("10.96.0.1", "fd00::2,10.0.0.2", "10.0.0.2"),
+        ("10.96.0.1", "fd00::2", ""),
+        ("fd96::1", "fd00::2", "fd00::2"),
+        ("fd96::1", "fd00::2,10.0.0.2", "fd00::2"),
+        ("fd96::1", "10.0.0.2,fd00::2", "fd00::2"),
+        ("fd96::1", "10.0.0.2", ""),
+    ]:
+        command = ["sh", "-c", script.replace("getent ahosts", f"echo {service} STREAM")]
+        done = subprocess.run(command, env={"POD_IPS": pod_ips}, capture_output=True, text=True, timeout=10, check=False)
+        assert done.stdout.strip() == expected, (service, pod_ips, done)
+        assert expected or "no address in the IP family" in done.stderr, done
 
 
 def check_failures(work: Path) -> None:
@@ -217,6 +233,7 @@ def main(binary: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         check_placement(Path(folder))
         check_source_ports(Path(folder))
+        check_source_address()
         check_failures(Path(folder))
         check_renewal(Path(folder))
         check_alerts(Path(folder), binary)

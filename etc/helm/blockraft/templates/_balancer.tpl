@@ -84,7 +84,10 @@ backend readiness                     # the pod's probe and the alerts read it
 {{- end }}
 {{- end -}}
 
-{{/* The command of a balancer. HAProxy takes over the shell's process, and reloads when Kubernetes has renewed the certificate. */}}
+{{/*
+The command of a balancer. HAProxy takes over the shell's process, and reloads when Kubernetes has renewed the certificate.
+The trap lets a stop signal end the wait for DNS, because a container's first process ignores the signals that it does not handle.
+*/}}
 {{- define "blockraft.haproxyScript" -}}
 trap 'exit 1' USR1 TERM
 # HAProxy uses source ports only with a specific address. A dual-stack pod has two, so choose the one in the IP family of the Services.
