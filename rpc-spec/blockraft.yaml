@@ -2,7 +2,7 @@
 # name, and those that it does not describe, in full.
 info:
   title: BlockRaFT JSON-RPC
-  version: 0.9.0
+  version: 0.10.0
   description: >-
     One Ethereum node made of several machines. Any node answers any method; `latest`, `safe` and
     `finalized` are the last committed block, `pending` is the replicated transaction pool on top of it.
