@@ -1,13 +1,66 @@
-//! The URL of a bucket, and the options of scheduled backups.
+//! The options that save backups or reach a bucket, and the URL of a bucket.
 
+use crate::RunningNodeArgs;
 use clap::{
-    Args,
+    Args, Subcommand,
     builder::TypedValueParser,
     error::{Error, ErrorKind},
 };
-use std::{ffi::OsStr, fmt, num::NonZeroU32, str::FromStr, time::Duration};
+use std::{ffi::OsStr, fmt, num::NonZeroU32, path::PathBuf, str::FromStr, time::Duration};
 
 const S3_SCHEME: &str = "s3://";
+
+/// The variables that decide how a bucket is reached.
+pub const BUCKET_VARIABLES: [&str; 19] = [
+    "AWS_ACCESS_KEY_ID",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+    "AWS_REGION",
+    "AWS_DEFAULT_REGION",
+    "AWS_ENDPOINT_URL_S3",
+    "AWS_ENDPOINT_URL",
+    "AWS_ENDPOINT",
+    "AWS_S3_ADDRESSING_STYLE",
+    "AWS_CA_BUNDLE",
+    "SSL_CERT_FILE",
+    "https_proxy",
+    "HTTPS_PROXY",
+    "http_proxy",
+    "HTTP_PROXY",
+    "all_proxy",
+    "ALL_PROXY",
+    "no_proxy",
+    "NO_PROXY",
+];
+
+/// `blockraft snapshot save`
+#[derive(Debug, Args)]
+pub struct SnapshotSaveArgs {
+    /// Destination: a new file, a directory for incremental backups, `s3://BUCKET/PREFIX`, or
+    /// `-` for standard output.
+    pub file: PathBuf,
+    /// Save an incremental backup, and create its directory if it does not exist.
+    #[arg(long)]
+    pub incremental: bool,
+    /// Number of this cluster's backups to keep in the bucket. By default none is deleted.
+    #[arg(long, value_name = "COUNT")]
+    pub keep: Option<NonZeroU32>,
+    /// The member that receives the request.
+    #[command(flatten)]
+    pub node: RunningNodeArgs,
+}
+
+/// The commands of `blockraft snapshot` that work only on a bucket.
+#[derive(Debug, Subcommand)]
+pub enum BucketCommand {
+    /// List the backups in an S3 bucket, oldest first.
+    List {
+        /// The bucket, as `s3://BUCKET/PREFIX`. The `AWS_*` variables hold the credentials and the
+        /// endpoint.
+        #[arg(value_parser = BucketUrlParser)]
+        url: BucketUrl,
+    },
+}
 
 /// The options of a member's scheduled backups.
 #[derive(Clone, Debug, Default, Args)]
@@ -85,7 +138,7 @@ impl fmt::Display for BucketUrl {
 
 /// Parses a [`BucketUrl`]. The default parser of clap would quote a refused value.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct BucketUrlParser;
+struct BucketUrlParser;
 
 impl TypedValueParser for BucketUrlParser {
     type Value = BucketUrl;

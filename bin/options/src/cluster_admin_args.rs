@@ -1,9 +1,10 @@
 //! Arguments of the commands for operators: status, members, snapshots, recovery.
 
 use crate::{
-    ClusterAddArgs, ClusterApplyArgs, ClusterFolderArgs, ClusterInitArgs, ClusterMachineCommand,
-    ClusterMemberArg, ClusterRemoveArgs, ClusterRenewArgs, ClusterRestoreArgs, ClusterRunArgs,
-    DEFAULT_CLUSTER_NAME, MEMBER_CERT_DAYS_DEFAULT, list_items::list_of, parse_member,
+    BucketCommand, ClusterAddArgs, ClusterApplyArgs, ClusterFolderArgs, ClusterInitArgs,
+    ClusterMachineCommand, ClusterMemberArg, ClusterRemoveArgs, ClusterRenewArgs,
+    ClusterRestoreArgs, ClusterRunArgs, DEFAULT_CLUSTER_NAME, MEMBER_CERT_DAYS_DEFAULT,
+    SnapshotSaveArgs, list_items::list_of, parse_member,
 };
 use anyhow::{Context, bail};
 use blockraft_host::datadir::resolve_running_member_dir;
@@ -13,7 +14,7 @@ use clap::{
     Args, Subcommand,
     builder::{PathBufValueParser, TypedValueParser},
 };
-use std::{net::SocketAddr, num::NonZeroU32, path::PathBuf};
+use std::{net::SocketAddr, path::PathBuf};
 
 /// `blockraft status`
 #[derive(Debug, Args)]
@@ -231,27 +232,10 @@ pub struct RunningNodeArgs {
 pub enum SnapshotCommand {
     /// Back up a running node's blocks, state, state history and transaction pool to a file, or
     /// incrementally to a directory or an S3 bucket.
-    Save {
-        /// Destination: a new file, a directory for incremental backups, `s3://BUCKET/PREFIX`, or
-        /// `-` for standard output.
-        file: PathBuf,
-        /// Save an incremental backup, and create its directory if it does not exist.
-        #[arg(long)]
-        incremental: bool,
-        /// Number of this cluster's backups to keep in the bucket. By default none is deleted.
-        #[arg(long, value_name = "COUNT")]
-        keep: Option<NonZeroU32>,
-        /// The member that receives the request.
-        #[command(flatten)]
-        node: RunningNodeArgs,
-    },
-    /// List the backups in an S3 bucket, oldest first.
-    List {
-        /// The bucket, as `s3://BUCKET/PREFIX`. The `AWS_*` variables hold the credentials and the
-        /// endpoint.
-        #[arg(value_parser = crate::backup_args::BucketUrlParser)]
-        url: crate::BucketUrl,
-    },
+    Save(SnapshotSaveArgs),
+    /// The commands that work only on a bucket.
+    #[command(flatten)]
+    Bucket(BucketCommand),
     /// Check that a backup can be restored, by verifying its checksums, blocks and state root.
     /// Nothing is written.
     Verify {

@@ -41,7 +41,9 @@ pub mod transactions;
 mod usage_errors;
 
 pub use anvil::{AnvilArgs, HardforkArg, TransactionOrder};
-pub use backup_args::{BackupScheduleArgs, BucketUrl};
+pub use backup_args::{
+    BUCKET_VARIABLES, BackupScheduleArgs, BucketCommand, BucketUrl, SnapshotSaveArgs,
+};
 pub use chain_take_over::ChainTakeOverArgs;
 pub use cluster_admin_args::{
     CertificateAuthorityArgs, ClusterCommand, ClusterRecoveryArgs, ClusterStatusArgs,

@@ -1,52 +1,46 @@
 //! `blockraft snapshot save|list|verify|restore`: saves, lists and verifies backups of a chain, and
 //! starts a new cluster from one.
 
+mod bucket;
+mod save;
+
 use anyhow::Context;
-use blockraft_bucket::{RemoteBackup, SavedBucketBackup, is_url};
-use blockraft_devnet::devnet_backup;
+use blockraft_bucket::{RemoteBackup, is_url};
 use blockraft_genesis::{ClusterGenesis, GenesisWorkspace};
-use blockraft_host::{
-    genesis_reader,
-    output_file::{self, is_standard_output},
-    signal_cleanup,
-};
+use blockraft_host::{genesis_reader, output_file::is_standard_output};
 use blockraft_member::init;
 use blockraft_node::{
     MemberAddresses,
-    backup::LiveBackupSource,
     offline::{self, BackupRestoreOptions, RestoredKeyPolicy, RunningClusterPolicy},
 };
 use blockraft_options::{
-    BucketUrl, ClusterMemberArg, DEFAULT_CLUSTER_NAME, SnapshotCommand, SnapshotRestoreArgs,
+    ClusterMemberArg, DEFAULT_CLUSTER_NAME, SnapshotCommand, SnapshotRestoreArgs,
 };
-use blockraft_primitives::node_number_from_raft_id;
-use blockraft_storage::state_transfer::backup::{self, BackupReader, SavedBackup, VerifiedBackup};
+use blockraft_storage::state_transfer::backup::{self, BackupReader, VerifiedBackup};
 use blockraft_terminal::{
-    progress_bar::{copy_progress_printer, format_duration},
+    progress_bar::copy_progress_printer,
     terminal_output::{self, OutputFormat, shell_quote},
 };
 use serde_json::{Value, json};
 use std::{
-    io::{self, BufWriter, IsTerminal},
-    num::NonZeroU32,
+    io::{self, IsTerminal},
     path::{Path, PathBuf},
     process::ExitCode,
     sync::Arc,
 };
 
 const STANDARD_INPUT: &str = "standard input";
-const STANDARD_OUTPUT: &str = "standard output";
 
 pub(crate) fn run(command: SnapshotCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let mut print: fn(&str) = terminal_output::print_result;
     let (result, text) = match command {
-        SnapshotCommand::Save { file, incremental, keep, node } => {
-            if is_standard_output(&file) {
+        SnapshotCommand::Save(args) => {
+            if is_standard_output(&args.file) {
                 print = terminal_output::print_progress;
             }
-            run_save(&file, incremental, keep, &node.datadir)?
+            save::run(&args)?
         }
-        SnapshotCommand::List { url } => run_list(&url)?,
+        SnapshotCommand::Bucket(command) => bucket::run(command)?,
         SnapshotCommand::Verify { file, genesis } => run_verify(&file, genesis.as_deref())?,
         SnapshotCommand::Restore(args) => run_restore(args)?,
     };
@@ -59,119 +53,6 @@ pub(crate) fn run(command: SnapshotCommand, format: OutputFormat) -> anyhow::Res
 
 fn is_standard_input(file: &Path) -> bool {
     file == Path::new("-") || file == Path::new("/dev/stdin")
-}
-
-fn run_save(
-    file: &Path,
-    is_incremental: bool,
-    keep: Option<NonZeroU32>,
-    datadir: &Path,
-) -> anyhow::Result<(Value, String)> {
-    let bucket = is_url(file).then(|| file.to_string_lossy().parse::<BucketUrl>());
-    let bucket = bucket.transpose().map_err(anyhow::Error::msg)?;
-    anyhow::ensure!(
-        keep.is_none() || bucket.is_some(),
-        "only a bucket holds several backups: specify an s3:// URL, or remove --keep"
-    );
-    let is_stream = is_standard_output(file);
-    let is_folder = is_incremental || (!is_stream && file.is_dir());
-    anyhow::ensure!(
-        !(is_stream && is_folder),
-        "an incremental backup needs a folder: specify one, or remove --incremental"
-    );
-    anyhow::ensure!(
-        !(is_stream && io::stdout().is_terminal()),
-        "standard output is a terminal, which would garble the backup: redirect it to a file, and run `docker exec` or \
-         `kubectl exec` without -t"
-    );
-    signal_cleanup::discard_pending_files_on_signal()?;
-    let name = if is_stream { Path::new(STANDARD_OUTPUT) } else { file };
-    let mut progress = copy_progress_printer("saved");
-    let mut node = LiveBackupSource::connect(datadir)?;
-    let development_root = devnet_backup::development_root(datadir);
-    if let Some(root) = &development_root {
-        node = node.with_attachments(devnet_backup::collect_attachments(root)?);
-    }
-
-    let failure = || format!("cannot write {}", name.display());
-    let mut in_bucket = None;
-    let saved = if let Some(bucket) = &bucket {
-        let SavedBucketBackup { url, saved, warnings } =
-            blockraft_bucket::save_to_bucket(&mut node, bucket, keep, &mut progress)
-                .with_context(failure)?;
-        in_bucket = Some((PathBuf::from(url), warnings));
-        Ok(saved)
-    } else if is_stream {
-        let mut stdout = BufWriter::new(io::stdout().lock());
-        backup::save_backup_to_stream(&mut node, &mut stdout, name, &mut progress)
-    } else if is_folder {
-        backup::save_backup_to_folder(&mut node, file, &mut progress)
-    } else {
-        backup::save_backup_to_file(&mut node, file, &mut progress)
-    };
-    let SavedBackup { first_block, has_all_blocks, last_block, written_bytes, kept_generation } =
-        saved.with_context(failure)?;
-    if is_stream {
-        output_file::sync_stdout().with_context(|| format!("cannot write {STANDARD_OUTPUT}"))?;
-    }
-
-    let url = in_bucket.as_ref().map(|(url, _)| url.as_path());
-    let (file, name) = (url.unwrap_or(file), url.unwrap_or(name));
-    let mut result = json!({ "file": file, "block": last_block, "firstBlock": first_block, "bytes": written_bytes });
-    if let Some((_, warnings)) = &in_bucket {
-        for warning in warnings {
-            terminal_output::print_warning(warning);
-        }
-        result["warnings"] = json!(warnings);
-    }
-    let argument = if is_stream { "FILE".to_owned() } else { shell_quote(file) };
-    let mut advice = String::new();
-    if let Some(generation) = kept_generation {
-        let kept = backup::backup_generation_folder(file, generation);
-        advice += &format!(
-            "the chain was reverted or reset, so this is a new generation; the earlier backup can \
-             still be restored from {}\nto delete it: rm -r {}\n\n",
-            kept.display(),
-            shell_quote(&kept)
-        );
-        result["earlierGeneration"] = json!(kept);
-    }
-    if development_root.is_some() {
-        advice += &format!(
-            "to start a devnet from it:\n  blockraft devnet --restore {argument} --datadir NEW-DATADIR\n\n"
-        );
-    }
-
-    let number =
-        node_number_from_raft_id(blockraft_storage::read_datadir_identity(datadir)?.node_id);
-    let text = format!(
-        "{} has {}, {written_bytes} bytes were written\n\n\
-         {advice}to restore it on the machines of a cluster's folder:\n  \
-         blockraft cluster restore --dir FOLDER {argument}\n\n\
-         to start a new cluster from it by hand, on ONE machine, with the addresses at which others reach that machine:\n  \
-         blockraft snapshot restore {argument} --datadir NEW-DATADIR \\\n    \
-         --member {number}=RAFT-HOST:PORT/RPC-HOST:PORT",
-        name.display(),
-        describe_block_range((!has_all_blocks).then_some(first_block), last_block),
-    );
-    Ok((result, text))
-}
-
-fn run_list(url: &BucketUrl) -> anyhow::Result<(Value, String)> {
-    let backups =
-        blockraft_bucket::list_backups(url).with_context(|| format!("cannot list {url}"))?;
-    let result = json!({ "backups": backups });
-    if backups.is_empty() {
-        return Ok((result, format!("{url} has no backup")));
-    }
-
-    let mut text = format!("{:>9} {:>12} {:>10}  URL", "AGE", "BLOCK", "MB");
-    for backup in &backups {
-        let age = format_duration(backup.age_seconds as f64);
-        let megabytes = backup.bytes as f64 / 1e6;
-        text += &format!("\n{age:>9} {:>12} {megabytes:>10.1}  {}", backup.block, backup.url);
-    }
-    Ok((result, text))
 }
 
 fn run_verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, String)> {
@@ -259,7 +140,7 @@ fn run_restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
         "{} {} {}{}\n\n\
          next: blockraft node --datadir {} {addresses}\n\
          beyond loopback, add its certificates: --raft-tls-ca, --raft-tls-cert and --raft-tls-key\n\
-         if the node runs as a service, continue with step 3 of docs/operate/backup.md instead\n\
+         if the node runs as a service, continue with step 3 of docs/operate/restore.md instead\n\
          add the other machines as new members instead of restoring on them: blockraft member add --help",
         datadir.display(),
         if was_already_restored { "was already restored from this backup, and has" } else { "has" },
