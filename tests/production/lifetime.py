@@ -80,11 +80,11 @@ def check_dead_machine(site: Site) -> None:
 
 
 def recover_from_survivor(site: Site) -> None:
-    step("backup.md#restore-or-recover-a-cluster, from the last member")
+    step("restore.md#restore-or-recover-a-cluster, from the last member")
     head = site.call(f"{CLUSTER_NAME}:8544", "eth_getBlockByNumber", "latest", False)["result"]
     for name in ["node2", "node3"]:
         site.hosts[name].cut_power()
-    recover, _ = manual.commands("backup.md#restore-or-recover-a-cluster")
+    recover, _ = manual.commands("restore.md#restore-or-recover-a-cluster")
     site.run(f"{recover} --yes")
     assert site.voters() == ["node1"]
 

@@ -147,8 +147,8 @@ def restore_onto_new_machines(site: Site) -> None:
     site.ssh.require_sudo(site.boot("node4", 14))
     assert "a second one is never founded" in site.run(f"{APPLY} --package blockraft.deb", 1)
 
-    step("backup.md#restore-or-recover-a-cluster")
-    _, restore = manual.commands("backup.md#restore-or-recover-a-cluster")
+    step("restore.md#restore-or-recover-a-cluster")
+    _, restore = manual.commands("restore.md#restore-or-recover-a-cluster")
     site.refuse(restore, "give --yes")
     site.run(f"{restore} --yes")
     assert site.voters() == ["node1", "node3", "node4"]
