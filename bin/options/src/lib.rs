@@ -36,6 +36,7 @@ mod list_items;
 mod node;
 pub mod production_genesis;
 mod resources;
+mod restore_target;
 mod shared_node_args;
 pub mod transactions;
 mod usage_errors;
@@ -76,6 +77,7 @@ pub use interactive_command_args::{ManPageArgs, ShellCompletionsArgs, TopDashboa
 pub use keys::{KeyAddArgs, KeyCommand};
 pub use node::NodeArgs;
 pub use resources::ResourceArgs;
+pub use restore_target::RestoreTargetArgs;
 pub use shared_node_args::{
     ArtifactUploadArgs, DistributedExecutionModeArg, ExecutionAuditModeArg, SharedNodeArgs,
 };

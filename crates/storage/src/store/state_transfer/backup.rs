@@ -13,6 +13,7 @@ mod multi_file_reader;
 mod reader;
 mod remote;
 mod remote_store;
+mod restore_target;
 mod state_root;
 mod verify;
 
@@ -22,6 +23,7 @@ pub use manifest::BackupManifest;
 pub use reader::{BackupOverview, BackupReader, BackupStore};
 pub use remote::{SavedRemoteBackup, copy_remote_backup_to_folder, save_backup_to_remote};
 pub use remote_store::RemoteBackupStore;
+pub use restore_target::{RestoreTarget, format_utc_time};
 pub use verify::VerifiedBackup;
 
 pub(crate) use multi_file_reader::BackupPartSequence;
