@@ -4,5 +4,6 @@ pub mod backup;
 pub(crate) mod cluster_report;
 mod keys;
 pub mod operator_api;
+pub mod placement;
 mod socket_protocol;
 mod transaction_blocks;

@@ -1,6 +1,7 @@
 //! One member of a cluster: its configuration, and the start and stop of all its tasks.
 //!
-//! **Public API**: [`NodeServices`], [`offline`], [`operator_api`] and [`backup`], with the types
+//! **Public API**: [`NodeServices`], [`offline`], [`operator_api`], [`backup`] and [`placement`],
+//! with the types
 //! of lower crates that the commands need. Each folder imports only those before it.
 //!
 //! - `development/` passes test methods and a fork's base values to the leader.
@@ -21,7 +22,7 @@ mod error;
 pub mod offline;
 mod services;
 
-pub use admin::{backup, operator_api};
+pub use admin::{backup, operator_api, placement};
 pub use blockraft_cluster::membership::{
     ChainAbandoned, DEFAULT_RAFT_ELECTION_TIMEOUT_MS, DEFAULT_RAFT_HEARTBEAT_MS, RaftOptions,
     is_new_or_single_member,

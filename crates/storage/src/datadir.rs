@@ -37,6 +37,7 @@ pub(crate) mod disk_space;
 pub(crate) mod durable_write;
 pub(crate) mod file_digest;
 pub(crate) mod file_removal;
+pub(crate) mod fingerprint;
 mod genesis_config_reader;
 pub(crate) mod genesis_summary;
 pub(crate) mod genesis_workspace;

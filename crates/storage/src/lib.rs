@@ -56,6 +56,7 @@ pub use datadir::durable_write::{
     AtomicFileWriter, create_dirs_durably, rename_durably, sync_dir, write_file_durably,
 };
 pub use datadir::file_removal::remove_file_if_exists;
+pub use datadir::fingerprint::datadir_fingerprint;
 pub use datadir::genesis_summary::GivenGenesisFile;
 pub use datadir::genesis_workspace::{backup_check_workspace, genesis_workspace};
 pub use datadir::marker_file::MarkerFile;

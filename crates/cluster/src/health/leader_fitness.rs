@@ -295,6 +295,7 @@ impl LeaderFitness {
             readiness,
             block_clock_ms: Some(self.clock.now().unix_ms),
             founding: self.monitor.founding.get(),
+            directory: self.monitor.directory,
         };
         let is_fit = self.unfit_reason.borrow().is_none();
         let unix_ms = BlockTimestampClock::wall_clock_ms();

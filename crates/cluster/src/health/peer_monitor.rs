@@ -22,7 +22,11 @@ use blockraft_primitives::{ClusterAge, MemberChainKind, NodeId, node_number_from
 use blockraft_raft::{LeadershipTransferError, RaftStatus};
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::{
     sync::watch,
     time::{Instant, MissedTickBehavior, sleep, sleep_until, timeout},
@@ -44,6 +48,8 @@ pub struct PeerMonitor {
     pub kind: MemberChainKind,
     /// The restore or recovery that has founded this member's cluster.
     pub founding: FoundingRecord,
+    /// The fingerprint of this member's data directory.
+    pub(crate) directory: Option<u64>,
     pub(crate) peers: PeerClient,
     /// Raft's status. When both are held, the peer table is locked before this is borrowed.
     pub(crate) raft: watch::Receiver<RaftStatus>,
@@ -67,6 +73,7 @@ impl PeerMonitor {
         chain: Arc<ReplicatedChain>,
         kind: MemberChainKind,
         founding: FoundingRecord,
+        directory: Option<u64>,
         peers: PeerClient,
         faults: ActiveReadinessFaults,
     ) -> Self {
@@ -76,6 +83,7 @@ impl PeerMonitor {
             chain,
             kind,
             founding,
+            directory,
             peers,
             raft,
             faults,
@@ -126,6 +134,18 @@ impl PeerMonitor {
         }
     }
 
+    /// Returns the fingerprints of the data directories that peers have reported.
+    pub fn peer_directories(&self) -> BTreeMap<NodeId, u64> {
+        let table = self.lock_table();
+        table.rows.iter().filter_map(|(id, row)| Some((*id, row.directory?))).collect()
+    }
+
+    /// Returns the addresses that the cluster has had before it was moved or copied, for as long as
+    /// a stored membership has them.
+    pub fn former_addresses(&self) -> BTreeSet<String> {
+        self.peers.transport.dial_policy().former
+    }
+
     /// Locks the peer table.
     pub(crate) fn lock_table(&self) -> MutexGuard<'_, PeerTable> {
         self.table.lock()
@@ -144,6 +164,7 @@ impl PeerMonitor {
             row.release = Some(details.capabilities.clone());
             row.has_upstream = details.has_upstream;
             row.impediments = details.impediments;
+            row.directory = details.directory;
             row.probed_at = row.probed_at.max(Some(sent_at));
             row.reached_at = row.reached_at.max(Some(sent_at));
         });

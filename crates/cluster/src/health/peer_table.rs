@@ -59,6 +59,8 @@ pub(crate) struct PeerTableRow {
     pub(crate) has_upstream: bool,
     /// The impediments that the peer reported at its last probe.
     pub(crate) impediments: WriteImpediments,
+    /// The fingerprint of the peer's data directory at its last probe.
+    pub(crate) directory: Option<u64>,
 }
 
 impl PeerTable {

@@ -102,6 +102,9 @@ pub(crate) struct HealthProbeDetails {
     /// The restore or recovery that has founded the cluster, if the member knows of one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) founding: Option<ClusterFounding>,
+    /// The fingerprint of the member's data directory; `None` in release 0.9.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) directory: Option<u64>,
 }
 
 /// A member's readiness, and whether it can dial the sender of a probe.
@@ -199,6 +202,7 @@ mod tests {
             readiness: None,
             block_clock_ms: None,
             founding: None,
+            directory: None,
         };
         let response = MemberHealthResponse { condition: CONDITION, details };
         blockraft_test_support::assert_golden_bytes(

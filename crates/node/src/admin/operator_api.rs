@@ -8,6 +8,7 @@ pub use blockraft_external_blocks::follow::ChainTakeOverReport;
 use super::{
     backup::BackupService,
     keys::execute_key_command,
+    placement::PlacementReport,
     socket_protocol::{OperatorRequest, encode_json_line},
 };
 use crate::config::RpcServerInfo;
@@ -119,7 +120,7 @@ pub fn is_node_running(datadir: &Path) -> bool {
         .is_ok_and(|socket| std::os::unix::net::UnixStream::connect(&socket.path).is_ok())
 }
 
-async fn send_operator_request<T: DeserializeOwned>(
+pub(super) async fn send_operator_request<T: DeserializeOwned>(
     datadir: &Path,
     request: &OperatorRequest,
 ) -> Result<T, OperatorRequestError> {
@@ -210,6 +211,10 @@ impl OperatorRequestHandler {
             ),
             OperatorRequest::Keys(change) => {
                 encode_json_line(&execute_key_command(&self.settings, &self.rpc, change).await)
+            }
+            OperatorRequest::Placement => {
+                let report = PlacementReport::new(&self.backups.store, &self.settings.monitor);
+                encode_json_line(&report.map_err(|error| error.to_string()))
             }
             OperatorRequest::Status => {
                 let BackupService { cluster_status, store, .. } = &self.backups;

@@ -34,6 +34,9 @@ pub(super) enum OperatorRequest {
     /// Lists the clients' keys, after a change if there is one. The response is a `KeyReport`, or
     /// the [`settings::SettingsCommandResponse`] that refuses the change.
     Keys(Option<KeyChange>),
+    /// Reports the members' data directories. The response is a `PlacementReport`, or the text of
+    /// an error.
+    Placement,
 }
 
 /// The reason why a request on the operator's socket failed.

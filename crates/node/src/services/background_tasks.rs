@@ -122,8 +122,15 @@ impl NodeTaskHandles {
         let kind = config.chain_kind(chain.store());
         let faults = ActiveReadinessFaults::default();
         let founding = FoundingRecord::load(&config.datadir, peers.local_id());
-        let monitor =
-            PeerMonitor::new(chain.clone(), kind, founding, peers.clone(), faults.clone());
+        let directory = blockraft_storage::datadir_fingerprint(&config.datadir);
+        let monitor = PeerMonitor::new(
+            chain.clone(),
+            kind,
+            founding,
+            directory,
+            peers.clone(),
+            faults.clone(),
+        );
         let monitor = Arc::new(monitor);
         spawner.spawn_critical("peer monitor", monitor.clone().run());
         let launcher =
