@@ -61,7 +61,7 @@ class S3Server:
         identity = {"name": "test", "credentials": [{"accessKey": ACCESS_KEY, "secretKey": SECRET}], "actions": ["Read", "Write", "List"]}
         (work / "s3.json").write_text(json.dumps({"identities": [identity]}))
         command = ["weed", "server", "-s3", f"-dir={work}", f"-s3.config={work}/s3.json", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"]
-        command += ["-master.telemetry=false", "-s3.port.iceberg=0", "-volume.max=100", "-master.volumeSizeLimitMB=1000"]
+        command += ["-master.telemetry=false", "-s3.port.iceberg=0", "-s3.domainName=s3.localhost", "-volume.max=100", "-master.volumeSizeLimitMB=1000"]
         command += [f"-{name}.localSocket={work}/{name}.sock" for name in ["filer", "s3"]]
         for name, port in self.ports.items():
             command += [f"-{name}.port={port}", f"-{name}.port.grpc={port + 1}"]
@@ -69,7 +69,7 @@ class S3Server:
         with (work / "weed.log").open("w") as log, Process(command, cwd=work, stdout=log, stderr=log) as weed:
             try:
                 until("SeaweedFS serves", lambda: exchange(self.ports["s3"], "GET", "/status").status == 200, seconds=120)
-                with serving(ThreadingHTTPServer(("127.0.0.1", self.proxy_port), self._handler())):
+                with serving(ThreadingHTTPServer(("127.0.0.1", self.proxy_port), self.handler())):
                     yield
             finally:
                 weed.stop(SIGKILL)
@@ -97,7 +97,7 @@ class S3Server:
         finally:
             self.interceptor = None
 
-    def _handler(self) -> type[BaseHTTPRequestHandler]:
+    def handler(self) -> type[BaseHTTPRequestHandler]:
         server = self
 
         class Handler(BaseHTTPRequestHandler):

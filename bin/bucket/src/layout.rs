@@ -1,27 +1,30 @@
 //! The keys of backups in a bucket, and the choice of the objects that can be deleted.
 //!
 //! ```text
+//! PREFIX/writers/NUMBER.json                      the writer, and each change of its members
 //! PREFIX/SERIES/backups/NUMBER.json               the record of one backup
 //! PREFIX/SERIES/data/NUMBER-ATTEMPT-FILE.INDEX    one piece of a file that a backup has added
 //! ```
-//! SERIES is the start of the cluster's id, and the Raft id of one of its members. A backup uses
+//! SERIES is the start of the cluster's id, and a member's Raft id or a random number. A backup uses
 //! only the files that it has added and files of its predecessor.
 
-use crate::s3_client::ListedObject;
+use crate::object_store::ListedObject;
 use alloy_primitives::{B256, hex};
-use blockraft_primitives::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The time without an upload after which the files of an unfinished attempt are deleted.
 pub(crate) const ABANDONED_ATTEMPT_SECONDS: u64 = 24 * 3600;
+
+/// The folder of the records that name a prefix's writer.
+pub(crate) const WRITER_FOLDER: &str = "writers/";
 
 /// Returns the start of the names of all series whose cluster has this id.
 pub(crate) fn series_name_start(cluster_id: B256) -> String {
     format!("{}-", hex::encode(&cluster_id[..4]))
 }
 
-pub(crate) fn series_name(cluster_id: B256, member: NodeId) -> String {
-    format!("{}{member:016x}", series_name_start(cluster_id))
+pub(crate) fn series_name(cluster_id: B256, suffix: u64) -> String {
+    format!("{}{suffix:016x}", series_name_start(cluster_id))
 }
 
 pub(crate) fn is_series_name(name: &str) -> bool {
@@ -49,7 +52,13 @@ pub(crate) fn record_name(number: u64) -> String {
     format!("{number:012}.json")
 }
 
-pub(crate) fn parse_record_name(name: &str) -> Option<u64> {
+/// Returns the objects of a listing that have the name of a record, by their numbers.
+pub(crate) fn numbered_records(objects: Vec<ListedObject>) -> BTreeMap<u64, ListedObject> {
+    let numbered = |object: ListedObject| Some((parse_record_name(&object.name)?, object));
+    objects.into_iter().filter_map(numbered).collect()
+}
+
+fn parse_record_name(name: &str) -> Option<u64> {
     let number = name.strip_suffix(".json")?.parse().ok()?;
     (record_name(number) == name).then_some(number)
 }
@@ -70,7 +79,7 @@ pub(crate) struct FilePiece<'a> {
     /// The number of the backup that the attempt was to become.
     number: u64,
     pub(crate) attempt: &'a str,
-    file: &'a str,
+    pub(crate) file: &'a str,
 }
 
 /// Returns the objects of a `data` folder that have the name of a piece.
@@ -99,22 +108,24 @@ pub(crate) fn find_incomplete_file<'a>(
     files.find(|(name, bytes)| sizes.get(name) != Some(bytes)).map(|(name, _)| name)
 }
 
-/// Returns the objects that no backup from `oldest` on needs, after the backup `newest` was saved.
-/// `used` has the files of these two.
+/// Returns the pieces that may have become unused, by the only one of the `kept` backups that
+/// decides that. The last of these has just been saved.
 ///
-/// The backups between them use older files only if `oldest` does. An attempt with a number up to
-/// `newest` can no longer succeed, and a later one uses older files only if `newest` does.
-pub(crate) fn unused_objects<'a>(
+/// A file is used by consecutive backups, from the one that has added it. So it is needed only if
+/// the first kept backup from its number on uses it. An attempt with a later number may still
+/// succeed, and an earlier save has checked the pieces that have the number of an older kept backup.
+pub(crate) fn pieces_by_first_user<'a>(
     objects: &'a [ListedObject],
-    oldest: u64,
-    newest: u64,
-    used: &BTreeSet<&str>,
-) -> Vec<&'a str> {
-    file_pieces(objects)
-        .filter(|piece| piece.number <= oldest || piece.number == newest)
-        .filter(|piece| !used.contains(piece.file))
-        .map(|piece| piece.object.name.as_str())
-        .collect()
+    kept: &BTreeSet<u64>,
+) -> BTreeMap<u64, Vec<FilePiece<'a>>> {
+    let mut pieces = BTreeMap::<u64, Vec<_>>::new();
+    for piece in file_pieces(objects) {
+        let Some(user) = kept.range(piece.number..).next() else { continue };
+        if *user != piece.number || Some(user) == kept.last() {
+            pieces.entry(*user).or_default().push(piece);
+        }
+    }
+    pieces
 }
 
 /// Returns the objects of the attempts after the backup `newest` that have stopped uploading.
@@ -132,13 +143,19 @@ pub(crate) fn abandoned_objects(objects: &[ListedObject], newest: u64, now: u64)
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::object_store::StorageTier;
 
     fn file(number: u64, attempt: u64, name: &str) -> String {
         format!("{}-{name}.parts", attempt_name(number, attempt))
     }
 
     fn piece(file: &str, index: u64, modified_at: u64) -> ListedObject {
-        ListedObject { name: piece_name(file, index), bytes: 10, modified_at }
+        ListedObject {
+            name: piece_name(file, index),
+            bytes: 10,
+            modified_at,
+            tier: StorageTier::Online,
+        }
     }
 
     #[test]
@@ -156,25 +173,19 @@ mod tests {
     }
 
     #[test]
-    fn only_files_without_a_present_or_future_backup_are_deleted() {
-        let rows = [
-            ("used by the oldest backup", file(1, 1, "state"), false),
-            ("used by a deleted backup only", file(1, 1, "position"), true),
-            ("of an attempt that lost to the oldest", file(2, 9, "blocks"), true),
-            ("added by a backup in between", file(3, 1, "position"), false),
-            ("added by the newest", file(4, 1, "position"), false),
-            ("of an attempt that lost to the newest", file(4, 9, "position"), true),
-            ("of an attempt that may succeed", file(5, 1, "blocks"), false),
-            ("of another program", "000000000001-notes-of-the-operator.txt".to_owned(), false),
-        ];
-        let used = BTreeSet::from([&rows[0].1[..], &rows[4].1[..]]);
-        for (case, file, is_deleted) in &rows {
-            let objects = [piece(file, 0, 0)];
-            assert_eq!(
-                unused_objects(&objects, 2, 4, &used).len(),
-                usize::from(*is_deleted),
-                "{case}"
-            );
+    fn first_kept_backup_from_a_file_on_decides_whether_it_is_needed() {
+        let kept = BTreeSet::from([2, 5, 6]);
+        for (case, file, expected) in [
+            ("before the oldest", file(1, 1, "state"), Some(2)),
+            ("added by an older kept backup", file(2, 1, "blocks"), None),
+            ("in a gap", file(3, 1, "position"), Some(5)),
+            ("with the number of the newest", file(6, 9, "position"), Some(6)),
+            ("of an attempt that may succeed", file(7, 1, "blocks"), None),
+            ("of another program", "000000000001-notes-of-the-operator.txt".to_owned(), None),
+        ] {
+            let objects = [piece(&file, 0, 0)];
+            let user = pieces_by_first_user(&objects, &kept).into_keys().next();
+            assert_eq!(user, expected, "{case}");
         }
     }
 

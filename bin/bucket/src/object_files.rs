@@ -22,6 +22,12 @@ pub(crate) struct SeriesFiles {
     pub(crate) attempt: String,
 }
 
+impl SeriesFiles {
+    pub(crate) fn reader(series: &BackupSeries) -> Self {
+        Self { series: series.clone(), attempt: String::new() }
+    }
+}
+
 impl RemoteBackupStore for SeriesFiles {
     fn path(&self, name: &str) -> PathBuf {
         self.series.url(format!("data/{name}")).into()
@@ -61,7 +67,7 @@ impl Read for PieceReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.piece.fill_buf()?.is_empty() {
             let key = self.file.next_key();
-            let piece = self.file.series.client.get(&key).map_err(to_io_error)?;
+            let piece = self.file.series.store.get(&key).map_err(to_io_error)?;
             let missing = || io::Error::other(format!("the bucket lacks the object {key}"));
             self.piece = Cursor::new(piece.ok_or_else(missing)?);
             self.file.index += 1;
@@ -88,7 +94,7 @@ impl Write for PieceWriter {
     fn flush(&mut self) -> io::Result<()> {
         if !self.piece.is_empty() {
             let piece = mem::take(&mut self.piece).into();
-            self.file.series.client.put(&self.file.next_key(), piece).map_err(to_io_error)?;
+            self.file.series.store.put(&self.file.next_key(), piece).map_err(to_io_error)?;
             self.file.index += 1;
         }
         Ok(())

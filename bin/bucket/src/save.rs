@@ -1,32 +1,29 @@
-//! Saves a running member's chain as the next backup of its cluster's series.
+//! Adds the next backup to the series of a prefix's writer.
 
 use crate::{
     layout::{self, ABANDONED_ATTEMPT_SECONDS},
     object_files::SeriesFiles,
-    s3_client::S3Client,
-    series::{BackupRecord, BackupSeries, RECORD_VERSION, StoredBackup},
+    object_store::{CreationOutcome, ListedObject, StorageTier, try_conditional_write},
+    prefix::{BackupPrefix, ForeignPrefixError, SaveDestination, SaveRight},
+    retention::{self, BackupRetention},
+    series::{BackupRecord, BackupSeries, RECORD_VERSION},
+    writer::ClusterIdentity,
 };
-use alloy_primitives::B64;
-use anyhow::{Context, anyhow, bail, ensure};
-use blockraft_node::{backup::LiveBackupSource, unix_now_seconds};
-use blockraft_options::BucketUrl;
-use blockraft_storage::{
-    read_datadir_identity,
-    state_transfer::{
-        StateTransferProgress,
-        backup::{
-            BackupManifest, BackupSource, RemoteBackupStore, SavedBackup, SavedRemoteBackup,
-            save_backup_to_remote,
-        },
-    },
+use anyhow::{anyhow, bail, ensure};
+use blockraft_storage::state_transfer::backup::{
+    BackupManifest, RemoteBackupStore, SavedBackup, SavedRemoteBackup,
 };
-use std::{num::NonZeroU32, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
 /// The number of files at which everything is saved again. It bounds the size of a record and of a
 /// listing, and the number of requests in a restore.
 const FILE_COUNT_MAX: usize = 4096;
 const OVERTAKEN: &str =
     "another save to this bucket has finished first: use its backup, or repeat this command";
+
+/// Adds and verifies the files that the previous backup lacks, or without one, all files.
+pub(crate) type ChainUpload<'a> = dyn FnMut(&Arc<dyn RemoteBackupStore>, Option<&BackupManifest>) -> anyhow::Result<SavedRemoteBackup>
+    + 'a;
 
 /// A backup that was added to a bucket.
 #[derive(Debug)]
@@ -39,104 +36,147 @@ pub struct SavedBucketBackup {
     pub warnings: Vec<String>,
 }
 
-/// Adds a backup to the series of the source's cluster below `url`. Then deletes the older backups
-/// of that series, if there are more than `keep`.
+/// Adds a backup of `cluster`, and then deletes the older ones that `retention` does not keep.
+/// `nonce` is a random number that names the attempt.
 ///
 /// # Errors
 /// No error changes an existing backup.
-pub fn save_to_bucket(
-    source: &mut LiveBackupSource,
-    url: &BucketUrl,
-    keep: Option<NonZeroU32>,
-    progress: &mut dyn FnMut(StateTransferProgress),
+pub(crate) fn save(
+    prefix: &BackupPrefix,
+    cluster: &ClusterIdentity,
+    retention: BackupRetention,
+    nonce: u64,
+    upload: &mut ChainUpload<'_>,
 ) -> anyhow::Result<SavedBucketBackup> {
-    ensure_is_prefix(url)?;
-    let saved_at = unix_now_seconds();
-    let members = source.fetch_member_ids()?;
-    let cluster_id = read_datadir_identity(source.datadir())?.cluster_id;
-    let client = Arc::new(S3Client::from_env(&url.bucket)?);
-    let previous = StoredBackup::newest_of_cluster(&client, &url.key, cluster_id, &members)?;
-    let (series, number) = match &previous {
-        Some(previous) => (previous.series.clone(), previous.number + 1),
-        None => {
-            let member = *members.first().expect("the source is one of them");
-            (BackupSeries::new(&client, &url.key, &layout::series_name(cluster_id, member)), 1)
-        }
-    };
-
+    let SaveDestination { series, right } = prefix.destination(cluster)?;
     let mut warnings = Vec::new();
-    let objects = series.list_data()?;
-    let abandoned = layout::abandoned_objects(&objects, number - 1, saved_at);
-    if let Err(error) = delete_data(&series, abandoned) {
+    if matches!(right, SaveRight::Shared) {
+        warnings.push(format!(
+            "several clusters have saved to {}, so a restore cannot choose its newest backup: run \
+             `blockraft snapshot take-over` on a member of the one that is to keep the prefix",
+            prefix.url()
+        ));
+    }
+
+    let records = series.list_records()?;
+    let previous = records.last_key_value();
+    let number = previous.map_or(1, |(previous, _)| previous + 1);
+    let kept = retention.apply(retention::read_kept_backups(&series, &records)?, number);
+
+    let listing = series.list_data()?;
+    let saved_at = listing.listed_at;
+    let abandoned = layout::abandoned_objects(&listing.objects, number - 1, saved_at);
+    if let Err(error) = series.delete_data(abandoned) {
         warnings.push(format!("cannot delete the files of an interrupted save: {error:#}"));
     }
-    let mut base = previous.as_ref().map(|previous| &previous.record.manifest);
-    if let Some(previous) = &previous {
-        let files = previous.record.manifest.files();
-        if let Some(file) = layout::find_incomplete_file(files, &objects, previous.completed_at) {
-            let url = previous.url();
-            warnings
-                .push(format!("{file} of {url} is missing or changed, so everything was saved"));
-            base = None;
+    let base = match previous {
+        Some((previous, listed)) => {
+            read_base(&series, *previous, listed, &listing.objects, &mut warnings)?
         }
-    }
-    let base = base.filter(|manifest| manifest.files().count() < FILE_COUNT_MAX);
-    drop(objects);
+        None => None,
+    };
+    drop(listing);
 
-    let name = layout::attempt_name(number, B64::random().into());
-    let attempt = SaveAttempt { series, number, name };
+    let name = layout::attempt_name(number, nonce);
+    let attempt = SaveAttempt { prefix, cluster, series, number, name };
     let SavedRemoteBackup { manifest, saved } =
-        attempt.upload(source, base, progress).map_err(|error| attempt.give_up(error))?;
-    let record = BackupRecord { version: RECORD_VERSION, saved_at, members, manifest };
+        attempt.upload(upload, base.as_ref()).map_err(|error| attempt.give_up(error))?;
+    let members = cluster.members.keys().copied().collect();
+    let record =
+        BackupRecord { version: RECORD_VERSION, saved_at, members, manifest, kept: Some(kept) };
     attempt.publish(&record)?;
 
-    if let Err(error) = attempt.delete_old_backups(&record.manifest, keep) {
+    if let Err(error) = retention::delete_unkept_backups(&attempt.series, number, &record) {
         warnings.push(format!("cannot delete older backups: {error:#}"));
     }
     Ok(SavedBucketBackup { url: attempt.series.url(number), saved, warnings })
 }
 
-/// Fails if a destination names a series or a backup, below which no restore would look.
-pub(crate) fn ensure_is_prefix(url: &BucketUrl) -> anyhow::Result<()> {
-    if let (prefix, Some(_), _) = layout::split_key(&url.key) {
-        bail!("{url} names existing backups: save to s3://{}/{prefix}", url.bucket);
+/// Returns the files of the previous backup if a save may build on them, and else warns why not.
+fn read_base(
+    series: &BackupSeries,
+    number: u64,
+    listed: &ListedObject,
+    objects: &[ListedObject],
+    warnings: &mut Vec<String>,
+) -> anyhow::Result<Option<BackupManifest>> {
+    let url = series.url(number);
+    let archived = format!(
+        "{url} is archived, as by a lifecycle rule, so everything was saved: exempt the prefix from \
+         that rule"
+    );
+    if series.is_record_archived(number, listed)? {
+        warnings.push(archived);
+        return Ok(None);
     }
-    Ok(())
+    let Some(previous) = series.read(number, listed)? else { bail!(OVERTAKEN) };
+    let manifest = previous.record.manifest;
+
+    if let Some(file) =
+        layout::find_incomplete_file(manifest.files(), objects, previous.completed_at)
+    {
+        warnings.push(format!("{file} of {url} is missing or changed, so everything was saved"));
+        return Ok(None);
+    }
+    let files: BTreeSet<_> = manifest.files().map(|(name, _)| name).collect();
+    for piece in layout::file_pieces(objects).filter(|piece| files.contains(piece.file)) {
+        let is_readable = match piece.object.tier {
+            StorageTier::Online => true,
+            StorageTier::Archived => false,
+            StorageTier::Unknown => {
+                series.store.is_readable(&series.data_key(&piece.object.name))?
+            }
+        };
+        if !is_readable {
+            warnings.push(archived);
+            return Ok(None);
+        }
+    }
+    Ok((files.len() < FILE_COUNT_MAX).then_some(manifest))
 }
 
 /// One run of a save, which competes with others for the next number of a series.
-struct SaveAttempt {
+struct SaveAttempt<'a> {
+    prefix: &'a BackupPrefix,
+    cluster: &'a ClusterIdentity,
     series: BackupSeries,
     number: u64,
     name: String,
 }
 
-impl SaveAttempt {
+impl SaveAttempt<'_> {
     /// Adds and verifies the files, and checks that the record may be created.
     fn upload(
         &self,
-        source: &mut LiveBackupSource,
-        previous: Option<&BackupManifest>,
-        progress: &mut dyn FnMut(StateTransferProgress),
+        upload: &mut ChainUpload<'_>,
+        base: Option<&BackupManifest>,
     ) -> anyhow::Result<SavedRemoteBackup> {
-        let store: Arc<dyn RemoteBackupStore> =
+        if base.is_none() {
+            // The object has the name of an unused piece, and is deleted as such.
+            let trial = layout::piece_name(&format!("{}-trial", self.name), 0);
+            try_conditional_write(&*self.series.store, &self.series.data_key(&trial))?;
+        }
+        let files: Arc<dyn RemoteBackupStore> =
             Arc::new(SeriesFiles { series: self.series.clone(), attempt: self.name.clone() });
-        let backup = save_backup_to_remote(source, &store, previous, progress)?;
+        let backup = upload(&files, base)?;
 
-        let objects = self.series.list_data()?;
+        let listing = self.series.list_data()?;
+        let objects = listing.objects;
         if let Some(file) =
             layout::find_incomplete_file(backup.manifest.files(), &objects, u64::MAX)
         {
             bail!("{file} was deleted from the bucket during the save: repeat this command");
         }
-        let soon = unix_now_seconds() + ABANDONED_ATTEMPT_SECONDS / 2;
+        let soon = listing.listed_at + ABANDONED_ATTEMPT_SECONDS / 2;
         let abandoned = layout::abandoned_objects(&objects, self.number - 1, soon);
         ensure!(
             !abandoned.iter().any(|name| name.starts_with(&self.name)),
-            "the last upload is so old that another save may delete it: check the clocks, and repeat \
-             this command"
+            "the last upload is so old that another save may delete it: repeat this command"
         );
-        ensure!(!self.is_overtaken()?, OVERTAKEN);
+
+        // The prefix may have changed hands during the upload.
+        let series = self.prefix.confirm_writer(self.cluster)?;
+        ensure!(series.name == self.series.name && !self.is_overtaken()?, OVERTAKEN);
         Ok(backup)
     }
 
@@ -144,20 +184,24 @@ impl SaveAttempt {
     fn publish(&self, record: &BackupRecord) -> anyhow::Result<()> {
         let key = self.series.record_key(self.number);
         // After an error the record may exist, so the files must stay.
-        if !self.series.client.put_new(&key, serde_json::to_vec(record)?.into())? {
-            return Err(self.give_up(anyhow!(OVERTAKEN)));
+        match self.series.store.put_new(&key, serde_json::to_vec(record)?.into())? {
+            CreationOutcome::Created => {}
+            CreationOutcome::Exists => return Err(self.give_up(anyhow!(OVERTAKEN))),
+            CreationOutcome::Refused(error) => return Err(self.give_up(error)),
         }
 
-        // Later saves may have deleted the winner's record, and with it this attempt's files.
-        if self.series.list_records()?.range(self.number + 1..).next().is_some()
-            && layout::find_incomplete_file(
-                record.manifest.files(),
-                &self.series.list_data()?,
-                u64::MAX,
-            )
-            .is_some()
+        // Later saves may have deleted the record of an attempt that won this number earlier.
+        let records = self.series.list_records()?;
+        if records.range(self.number + 1..).next().is_none() {
+            return Ok(());
+        }
+        let is_kept =
+            retention::read_kept_backups(&self.series, &records)?.contains_key(&self.number);
+        let objects = self.series.list_data()?.objects;
+        if !is_kept
+            || layout::find_incomplete_file(record.manifest.files(), &objects, u64::MAX).is_some()
         {
-            self.series.client.delete(&key)?;
+            self.series.store.delete(&key)?;
             bail!(OVERTAKEN);
         }
         Ok(())
@@ -170,38 +214,15 @@ impl SaveAttempt {
     /// Deletes the files of this attempt if the bucket can be reached, and returns the cause of its
     /// failure.
     fn give_up(&self, error: anyhow::Error) -> anyhow::Error {
-        let Ok(objects) = self.series.list_data() else { return error };
-        let own = layout::file_pieces(&objects).filter(|piece| piece.attempt == self.name);
+        let Ok(listing) = self.series.list_data() else { return error };
+        let own = layout::file_pieces(&listing.objects).filter(|piece| piece.attempt == self.name);
         // A later save deletes any that remain.
-        let _ = delete_data(&self.series, own.map(|piece| piece.object.name.as_str()).collect());
+        let _ = self.series.delete_data(own.map(|piece| piece.object.name.as_str()).collect());
 
         // The winner deletes this attempt's files, which causes other errors.
-        if self.is_overtaken().unwrap_or(false) { anyhow!(OVERTAKEN) } else { error }
-    }
-
-    /// Deletes the records beyond `keep`, and then the files that have become unused.
-    fn delete_old_backups(
-        &self,
-        manifest: &BackupManifest,
-        keep: Option<NonZeroU32>,
-    ) -> anyhow::Result<()> {
-        let mut records: Vec<_> = self.series.list_records()?.into_iter().collect();
-        records.retain(|(number, _)| *number <= self.number);
-        let excess = keep.map_or(0, |keep| records.len().saturating_sub(keep.get() as usize));
-        for (number, _) in &records[..excess] {
-            self.series.client.delete(&self.series.record_key(*number))?;
+        if !error.is::<ForeignPrefixError>() && self.is_overtaken().unwrap_or(false) {
+            return anyhow!(OVERTAKEN);
         }
-
-        const REPLACED: &str = "a later save is deleting them";
-        let &(number, completed_at) = records.get(excess).context(REPLACED)?;
-        let oldest = self.series.read(number, completed_at)?.context(REPLACED)?;
-        let used = oldest.record.manifest.files().chain(manifest.files()).map(|(name, _)| name);
-        let objects = self.series.list_data()?;
-        let unused = layout::unused_objects(&objects, number, self.number, &used.collect());
-        delete_data(&self.series, unused)
+        error
     }
-}
-
-fn delete_data(series: &BackupSeries, names: Vec<&str>) -> anyhow::Result<()> {
-    names.into_iter().try_for_each(|name| series.client.delete(&series.data_key(name)))
 }

@@ -3,13 +3,25 @@
 //! Every member reads the time of its cluster's newest backup from the bucket, and the leader saves
 //! when that is an interval ago. So the schedule has no state that a new leader would lack. The
 //! save is a child process, which keeps its memory and its failures apart from the node.
+//!
+//! The leader also records each change of the members in the bucket, so that the prefix stays the
+//! cluster's even if all members are replaced between two saves.
 
-use crate::{s3_client::S3Client, save::ensure_is_prefix, series::StoredBackup};
+use crate::{
+    commands::{ensure_is_prefix, identify_cluster, open_prefix},
+    layout,
+    prefix::ForeignPrefixError,
+};
 use anyhow::{Context, bail};
 use blockraft_host::running_program::running_program_command;
-use blockraft_node::{backup::LiveBackupSource, operator_api, unix_now_seconds};
+use blockraft_node::{
+    backup::LiveBackupSource,
+    operator_api,
+    placement::{PlacementReport, query_placement},
+    unix_now_seconds,
+};
 use blockraft_options::{BackupScheduleArgs, BucketUrl};
-use blockraft_storage::{MarkerFile, read_datadir_identity};
+use blockraft_storage::MarkerFile;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -28,6 +40,11 @@ const KEEP_COUNT_DEFAULT: u32 = 24;
 const TICK: Duration = Duration::from_secs(1);
 /// The delay after a failure, and between two looks at the bucket while a backup is due.
 const RETRY_SECONDS: u64 = 30;
+/// The delay while the prefix belongs to another cluster.
+const FOREIGN_PREFIX_RETRY_SECONDS: u64 = 10;
+/// The number of earlier refusals after which that delay applies. A restore takes the prefix over
+/// within seconds, and then waits for the first save.
+const FOREIGN_PREFIX_QUICK_RETRY_COUNT: u32 = 60;
 
 /// The content of [`MarkerFile::BackupStatus`], which `cluster status` reads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,10 +52,14 @@ const RETRY_SECONDS: u64 = 30;
 struct BackupScheduleStatus {
     url: String,
     interval_seconds: u64,
-    /// The time at which the save of the cluster's newest backup began, in Unix seconds.
+    /// The time at which the save of the cluster's newest backup began, in Unix seconds by this
+    /// machine's clock.
     newest_saved_at: Option<u64>,
     /// The failure of the last save or look at the bucket.
     error: Option<String>,
+    /// Whether this member is saving a backup.
+    #[serde(default)]
+    is_saving: bool,
 }
 
 /// Starts the threads that save and watch the backups of the member on `datadir`, if `args` name a
@@ -61,6 +82,7 @@ pub fn start_schedule(datadir: &Path, args: BackupScheduleArgs) -> anyhow::Resul
         interval_seconds: args.backup_interval.unwrap_or(INTERVAL_DEFAULT).as_secs(),
         newest_saved_at: earlier.and_then(|earlier| earlier.newest_saved_at),
         error: None,
+        is_saving: false,
     }));
     let schedule = BackupSchedule {
         datadir: datadir.to_owned(),
@@ -98,68 +120,124 @@ struct BackupSchedule {
     runtime: Runtime,
 }
 
+/// The facts about the cluster whose change makes the schedule look at the bucket.
+#[derive(PartialEq, Eq)]
+struct ClusterView {
+    is_leader: bool,
+    /// The number and the Raft address of each member.
+    members: Vec<(u64, String)>,
+    placement: PlacementReport,
+}
+
 impl BackupSchedule {
     fn run(self) {
         let interval = self.status.lock().interval_seconds;
         let mut failure_count = 0;
         loop {
-            let Some(is_leader) = self.is_leader() else {
+            let Some(view) = self.view_cluster() else {
                 thread::sleep(TICK);
                 continue;
             };
             self.write_status();
 
-            let result = self.save_if_due(is_leader, interval);
+            let result = self.save_if_due(view.is_leader, interval);
             failure_count = if result.is_ok() { 0 } else { failure_count + 1 };
-            let error = result.err().map(|error| format!("{error:#}"));
-            if let Some(error) = &error {
-                tracing::warn!(error, url = %self.url, "the scheduled backup has failed");
-                metrics::counter!("blockraft_backup_failures_total").increment(1);
+            let pause = match &result {
+                Err(error) if error.is::<ForeignPrefixError>() => {
+                    let is_recent = failure_count <= FOREIGN_PREFIX_QUICK_RETRY_COUNT;
+                    if is_recent { 1 } else { FOREIGN_PREFIX_RETRY_SECONDS }
+                }
+                _ => {
+                    let age = result.as_ref().ok().copied().flatten();
+                    pause_seconds(age, interval, failure_count)
+                }
+            };
+            self.record_outcome(result.err());
+
+            for _ in 0..pause {
+                thread::sleep(TICK);
+                if self.view_cluster().is_some_and(|later| later != view) {
+                    break;
+                }
             }
-            self.status.lock().error = error;
-            self.write_status();
-
-            let newest = self.status.lock().newest_saved_at;
-            let pause = pause_seconds(unix_now_seconds(), newest, interval, failure_count);
-            thread::sleep(Duration::from_secs(pause));
         }
     }
 
-    /// Returns whether this member leads; `None` while its node does not run.
-    fn is_leader(&self) -> Option<bool> {
+    /// Returns `None` while the node does not run. Only a leader watches the members.
+    fn view_cluster(&self) -> Option<ClusterView> {
         let status = self.runtime.block_on(operator_api::query_node_status(&self.datadir)).ok()?;
-        Some(status.leader == Some(status.node_id))
-    }
-
-    fn save_if_due(&self, is_leader: bool, interval: u64) -> anyhow::Result<()> {
-        let newest = self.look_at_bucket()?;
-        if is_leader && seconds_until_due(unix_now_seconds(), newest, interval) == 0 {
-            self.write_status();
-            self.run_save()?;
-            self.look_at_bucket()?;
+        if status.leader != Some(status.node_id) {
+            let placement = PlacementReport::default();
+            return Some(ClusterView { is_leader: false, members: Vec::new(), placement });
         }
-        Ok(())
+        let members = status.members.into_iter().map(|member| (member.id, member.raft_addr));
+        let placement = self.runtime.block_on(query_placement(&self.datadir)).ok()?;
+        Some(ClusterView { is_leader: true, members: members.collect(), placement })
     }
 
-    /// Reads and records the time of the cluster's newest backup.
-    fn look_at_bucket(&self) -> anyhow::Result<Option<u64>> {
-        let identity = read_datadir_identity(&self.datadir)?;
-        // A member that cannot be backed up still finds the backups that list it.
-        let members = LiveBackupSource::connect(&self.datadir)?.fetch_member_ids();
-        let members = members.unwrap_or_else(|_| [identity.node_id].into());
+    /// Returns the age of the cluster's newest backup afterwards, in seconds.
+    fn save_if_due(&self, is_leader: bool, interval: u64) -> anyhow::Result<Option<u64>> {
+        let age = self.look_at_bucket(is_leader)?;
+        if !is_leader || seconds_until_due(age, interval) > 0 {
+            return Ok(age);
+        }
+        self.status.lock().is_saving = true;
+        self.write_status();
+        self.run_save()?;
+        self.look_at_bucket(is_leader)
+    }
 
-        let client = Arc::new(S3Client::from_env(&self.url.bucket)?);
-        let newest =
-            StoredBackup::newest_of_cluster(&client, &self.url.key, identity.cluster_id, &members)?;
-        let saved_at = newest.as_ref().map(StoredBackup::saved_at);
-        self.status.lock().newest_saved_at = saved_at;
-        Ok(saved_at)
+    /// Records the time of the cluster's newest backup, and returns its age by the server's clock.
+    fn look_at_bucket(&self, is_leader: bool) -> anyhow::Result<Option<u64>> {
+        let prefix = open_prefix(&self.url)?;
+        // A follower may lag, or have no chain yet. The leader reports what keeps it from saving.
+        let cluster = match identify_cluster(&mut LiveBackupSource::connect(&self.datadir)?) {
+            Err(_) if !is_leader => return Ok(None),
+            cluster => cluster?,
+        };
+        let series = match prefix.destination(&cluster) {
+            Err(error) if error.is::<ForeignPrefixError>() => {
+                self.status.lock().newest_saved_at = None;
+                return if is_leader { Err(error) } else { Ok(None) };
+            }
+            destination => destination?.series,
+        };
+
+        let listing = series.store.list(&series.record_folder())?;
+        let mut age = None;
+        if let Some((number, listed)) = layout::numbered_records(listing.objects).pop_last() {
+            if is_leader {
+                prefix.confirm_writer(&cluster)?;
+            }
+            if !series.is_record_archived(number, &listed)? {
+                // A record that has gone was replaced by a newer one.
+                let saved_at = series.read(number, &listed)?.map(|backup| backup.saved_at());
+                age =
+                    Some(listing.listed_at.saturating_sub(saved_at.unwrap_or(listed.modified_at)));
+            }
+        }
+        self.status.lock().newest_saved_at = age.map(|age| unix_now_seconds().saturating_sub(age));
+        Ok(age)
+    }
+
+    fn record_outcome(&self, error: Option<anyhow::Error>) {
+        let text = error.as_ref().map(|error| format!("{error:#}"));
+        let earlier = std::mem::replace(&mut self.status.lock().error, text.clone());
+        if let Some(error) = error {
+            // The refusal of a prefix is repeated every few seconds.
+            if earlier != text || !error.is::<ForeignPrefixError>() {
+                tracing::warn!(error = text, url = %self.url, "the scheduled backup has failed");
+            }
+            metrics::counter!("blockraft_backup_failures_total").increment(1);
+        }
+        self.status.lock().is_saving = false;
+        self.write_status();
     }
 
     fn run_save(&self) -> anyhow::Result<()> {
         let output = running_program_command()?
             .args(["snapshot", "save", &self.url.to_string(), "--output", "json"])
-            .args(["--keep", &self.keep.to_string(), "--datadir"])
+            .args(["--scheduled", "--keep", &self.keep.to_string(), "--datadir"])
             .arg(std::path::absolute(&self.datadir)?)
             .stdin(Stdio::null())
             .output()
@@ -195,14 +273,14 @@ impl BackupSchedule {
     }
 }
 
-fn seconds_until_due(now: u64, newest: Option<u64>, interval: u64) -> u64 {
-    newest.map_or(0, |saved_at| interval.saturating_sub(now.saturating_sub(saved_at)))
+fn seconds_until_due(newest_age: Option<u64>, interval: u64) -> u64 {
+    newest_age.map_or(0, |age| interval.saturating_sub(age))
 }
 
 /// Returns the time until the next look at the bucket. It doubles with each failure in a row,
 /// because a save may fail after it has uploaded the whole chain.
-fn pause_seconds(now: u64, newest: Option<u64>, interval: u64, failure_count: u32) -> u64 {
-    match (failure_count, seconds_until_due(now, newest, interval)) {
+fn pause_seconds(newest_age: Option<u64>, interval: u64, failure_count: u32) -> u64 {
+    match (failure_count, seconds_until_due(newest_age, interval)) {
         (0, 0) => (interval / 10).clamp(1, RETRY_SECONDS),
         (0, left) => left,
         _ => (RETRY_SECONDS << (failure_count - 1).min(5)).min(interval),
@@ -215,16 +293,16 @@ mod tests {
 
     #[test]
     fn bucket_is_read_when_a_backup_is_due_and_less_often_after_failures() {
-        for (case, newest, failure_count, expected) in [
+        for (case, age, failure_count, expected) in [
             ("no backup", None, 0, 30),
-            ("a recent backup", Some(9000), 0, 2600),
-            ("a backup that is due", Some(6400), 0, 30),
-            ("a backup from the future", Some(99_000), 0, 3600),
-            ("a failure", Some(9000), 1, 30),
+            ("a recent backup", Some(1000), 0, 2600),
+            ("a backup that is due", Some(3600), 0, 30),
+            ("a backup of this second", Some(0), 0, 3600),
+            ("a failure", Some(1000), 1, 30),
             ("three failures", None, 3, 120),
             ("many failures", None, 99, 960),
         ] {
-            assert_eq!(pause_seconds(10_000, newest, 3600, failure_count), expected, "{case}");
+            assert_eq!(pause_seconds(age, 3600, failure_count), expected, "{case}");
         }
     }
 }

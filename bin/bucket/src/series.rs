@@ -1,25 +1,27 @@
-//! The series of backups below a prefix, and their records.
+//! A series of backups, and their records.
 
 use crate::{
     layout::{self, folder_key},
-    s3_client::{ListedObject, S3Client},
+    object_store::{BucketListing, ListedObject, ObjectStore, StorageTier},
+    retention::KeptBackups,
+    writer::BackupId,
 };
-use alloy_primitives::B256;
 use anyhow::{Context, ensure};
 use blockraft_primitives::NodeId;
-use blockraft_storage::state_transfer::backup::BackupManifest;
+use blockraft_storage::state_transfer::backup::{BackupManifest, format_utc_time};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt,
     sync::Arc,
 };
 
 pub(crate) const RECORD_VERSION: u32 = 1;
 
-/// The backups of one cluster.
+/// The backups of one writer.
 #[derive(Clone, Debug)]
 pub(crate) struct BackupSeries {
-    pub(crate) client: Arc<S3Client>,
+    pub(crate) store: Arc<dyn ObjectStore>,
     pub(crate) name: String,
     /// The start of all of its keys.
     folder: String,
@@ -35,6 +37,8 @@ pub(crate) struct BackupRecord {
     /// The Raft ids of the cluster's members.
     pub(crate) members: BTreeSet<NodeId>,
     pub(crate) manifest: BackupManifest,
+    /// The backups of the series that this save has kept, with its own; `None` in release 0.9.0.
+    pub(crate) kept: Option<KeptBackups>,
 }
 
 /// A backup that a bucket holds.
@@ -48,52 +52,59 @@ pub(crate) struct StoredBackup {
 }
 
 impl BackupSeries {
-    pub(crate) fn new(client: &Arc<S3Client>, prefix: &str, name: &str) -> Self {
+    pub(crate) fn new(store: &Arc<dyn ObjectStore>, prefix: &str, name: &str) -> Self {
         let folder = format!("{}{name}/", folder_key(prefix));
-        Self { client: client.clone(), name: name.to_owned(), folder }
-    }
-
-    /// Returns all series below a prefix.
-    pub(crate) fn list(client: &Arc<S3Client>, prefix: &str) -> anyhow::Result<Vec<Self>> {
-        let folders = client.list(&folder_key(prefix))?.folders;
-        let names = folders.iter().filter(|name| layout::is_series_name(name));
-        Ok(names.map(|name| Self::new(client, prefix, name)).collect())
+        Self { store: store.clone(), name: name.to_owned(), folder }
     }
 
     /// Returns the URL of a name in this series.
-    pub(crate) fn url(&self, name: impl std::fmt::Display) -> String {
-        format!("s3://{}/{}{name}", self.client.bucket_name(), self.folder)
+    pub(crate) fn url(&self, name: impl fmt::Display) -> String {
+        self.store.url(&format!("{}{name}", self.folder))
     }
 
     pub(crate) fn record_key(&self, number: u64) -> String {
-        format!("{}backups/{}", self.folder, layout::record_name(number))
+        format!("{}{}", self.record_folder(), layout::record_name(number))
+    }
+
+    pub(crate) fn record_folder(&self) -> String {
+        format!("{}backups/", self.folder)
     }
 
     pub(crate) fn data_key(&self, name: &str) -> String {
         format!("{}data/{name}", self.folder)
     }
 
-    pub(crate) fn list_data(&self) -> anyhow::Result<Vec<ListedObject>> {
-        Ok(self.client.list(&self.data_key(""))?.objects)
+    pub(crate) fn list_data(&self) -> anyhow::Result<BucketListing> {
+        self.store.list(&self.data_key(""))
     }
 
-    /// Returns the time at which each backup was completed, by its number.
-    pub(crate) fn list_records(&self) -> anyhow::Result<BTreeMap<u64, u64>> {
-        let objects = self.client.list(&format!("{}backups/", self.folder))?.objects;
-        let parse = |object: ListedObject| {
-            Some((layout::parse_record_name(&object.name)?, object.modified_at))
-        };
-        Ok(objects.into_iter().filter_map(parse).collect())
+    pub(crate) fn delete_data(&self, names: Vec<&str>) -> anyhow::Result<()> {
+        names.into_iter().try_for_each(|name| self.store.delete(&self.data_key(name)))
+    }
+
+    /// Returns the object of each backup's record, by its number.
+    pub(crate) fn list_records(&self) -> anyhow::Result<BTreeMap<u64, ListedObject>> {
+        Ok(layout::numbered_records(self.store.list(&self.record_folder())?.objects))
+    }
+
+    /// Returns whether a listed record can be downloaded only after the provider has restored it.
+    pub(crate) fn is_record_archived(
+        &self,
+        number: u64,
+        listed: &ListedObject,
+    ) -> anyhow::Result<bool> {
+        Ok(listed.tier != StorageTier::Online
+            && !self.store.is_readable(&self.record_key(number))?)
     }
 
     /// Reads a backup that was listed; `None` if a later save has deleted it since.
     pub(crate) fn read(
         &self,
         number: u64,
-        completed_at: u64,
+        listed: &ListedObject,
     ) -> anyhow::Result<Option<StoredBackup>> {
         let key = self.record_key(number);
-        let Some(json) = self.client.get(&key)? else { return Ok(None) };
+        let Some(json) = self.store.get(&key)? else { return Ok(None) };
         let record: BackupRecord = serde_json::from_slice(&json).with_context(|| {
             format!("the object {key} is damaged: delete it, or choose another backup")
         })?;
@@ -102,42 +113,44 @@ impl BackupSeries {
             "{} has an unknown format version: try a newer release",
             self.url(number)
         );
+        let completed_at = listed.modified_at;
         Ok(Some(StoredBackup { series: self.clone(), number, completed_at, record }))
     }
 
+    /// Reads the backup with a number, if it exists.
+    pub(crate) fn find(&self, number: u64) -> anyhow::Result<Option<StoredBackup>> {
+        match self.list_records()?.get(&number) {
+            Some(listed) => self.read(number, listed),
+            None => Ok(None),
+        }
+    }
+
     pub(crate) fn read_newest(&self) -> anyhow::Result<Option<StoredBackup>> {
-        let Some((number, completed_at)) = self.list_records()?.pop_last() else { return Ok(None) };
-        let backup = self.read(number, completed_at)?;
+        let Some((number, listed)) = self.list_records()?.pop_last() else { return Ok(None) };
+        let backup = self.read(number, &listed)?;
         backup.context("another save has just replaced the newest backup: try again").map(Some)
     }
 }
 
 impl StoredBackup {
-    /// Returns the newest backup of the cluster with this id and these members. Another cluster
-    /// may have the same id, but has none of the members' random Raft ids.
-    pub(crate) fn newest_of_cluster(
-        client: &Arc<S3Client>,
-        prefix: &str,
-        cluster_id: B256,
-        members: &BTreeSet<NodeId>,
-    ) -> anyhow::Result<Option<Self>> {
-        let name_start = layout::series_name_start(cluster_id);
-        let mut own = Vec::new();
-        for series in BackupSeries::list(client, prefix)? {
-            if series.name.starts_with(&name_start) {
-                let newest = series.read_newest()?;
-                own.extend(newest.filter(|backup| !backup.record.members.is_disjoint(members)));
-            }
-        }
-        Ok(own.into_iter().max_by_key(Self::saved_at))
+    pub(crate) fn id(&self) -> BackupId {
+        BackupId { series: self.series.name.clone(), number: self.number }
     }
 
     pub(crate) fn url(&self) -> String {
         self.series.url(self.number)
     }
 
-    /// Returns when the save began. A member's fast clock cannot move that into the future.
+    /// Returns when the save began. Release 0.9.0 has recorded that by the member's clock, which
+    /// may have been fast.
     pub(crate) fn saved_at(&self) -> u64 {
         self.record.saved_at.min(self.completed_at)
+    }
+}
+
+impl fmt::Display for StoredBackup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let block = self.record.manifest.head().0;
+        write!(f, "{} (block {block}, {})", self.url(), format_utc_time(self.saved_at()))
     }
 }

@@ -6,7 +6,6 @@ use alloy_primitives::keccak256;
 use anyhow::Context;
 use blockraft_member::{
     artifact_store::{ArtifactDirectories, UPLOAD_DIR_NAME},
-    devnet_member::parse_devnet_member_dir,
     last_run_settings::LastRunSettings,
 };
 use blockraft_options::accounts::DEV_ACCOUNT_COUNT;
@@ -16,11 +15,7 @@ use blockraft_storage::{
 };
 use blockraft_terminal::terminal_output::print_warning;
 use serde::{Deserialize, Serialize};
-use std::{
-    collections::BTreeSet,
-    fs, io,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeSet, fs, io, path::Path};
 
 /// The kind of the attachment that holds a [`DevnetAccess`].
 const ACCESS_KIND: &str = "access";
@@ -45,12 +40,6 @@ impl DevnetAccess {
         let record = attachments.iter().find(|attachment| attachment.kind == ACCESS_KIND);
         Ok(record.map(|record| serde_json::from_slice(&record.content)).transpose()?)
     }
-}
-
-/// Returns the directory of the `dev` or `devnet` to which a node's data directory belongs.
-pub fn development_root(datadir: &Path) -> Option<PathBuf> {
-    let devnet = parse_devnet_member_dir(datadir).map(|(root, _)| root);
-    devnet.or_else(|| LastRunSettings::exists(datadir).then(|| datadir.to_owned()))
 }
 
 /// Returns the attachments for a backup of the chain in `root`.

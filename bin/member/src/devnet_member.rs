@@ -100,6 +100,12 @@ pub(super) fn check_config_exists(config: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns the directory of the `dev` or `devnet` to which a node's data directory belongs.
+pub fn development_root(datadir: &Path) -> Option<PathBuf> {
+    let devnet = parse_devnet_member_dir(datadir).map(|(root, _)| root);
+    devnet.or_else(|| LastRunSettings::exists(datadir).then(|| datadir.to_owned()))
+}
+
 /// Returns the devnet's directory and the member's id, if `datadir` is `node-ID` of a devnet.
 pub fn parse_devnet_member_dir(datadir: &Path) -> Option<(PathBuf, NodeId)> {
     // The member's directory may be a link to another disk, or be reached through a link.

@@ -1,9 +1,10 @@
 //! The options that save backups or reach a bucket, and the URL of a bucket.
 
 use crate::RunningNodeArgs;
+use blockraft_host::datadir::resolve_running_member_dir;
 use clap::{
     Args, Subcommand,
-    builder::TypedValueParser,
+    builder::{PathBufValueParser, TypedValueParser},
     error::{Error, ErrorKind},
 };
 use std::{ffi::OsStr, fmt, num::NonZeroU32, path::PathBuf, str::FromStr, time::Duration};
@@ -42,9 +43,13 @@ pub struct SnapshotSaveArgs {
     /// Save an incremental backup, and create its directory if it does not exist.
     #[arg(long)]
     pub incremental: bool,
-    /// Number of this cluster's backups to keep in the bucket. By default none is deleted.
+    /// Number of this cluster's backups to keep in the bucket, scheduled ones included. By default
+    /// none is deleted.
     #[arg(long, value_name = "COUNT")]
     pub keep: Option<NonZeroU32>,
+    /// Save for a member's schedule, whose `--keep` covers only scheduled backups.
+    #[arg(long, hide = true, requires = "keep")]
+    pub scheduled: bool,
     /// The member that receives the request.
     #[command(flatten)]
     pub node: RunningNodeArgs,
@@ -57,6 +62,37 @@ pub enum BucketCommand {
     List {
         /// The bucket, as `s3://BUCKET/PREFIX`. The `AWS_*` variables hold the credentials and the
         /// endpoint.
+        #[arg(value_parser = BucketUrlParser)]
+        url: BucketUrl,
+    },
+    /// Check that an S3 bucket can hold backups, by creating and deleting a small object.
+    Check {
+        /// The bucket, as `s3://BUCKET/PREFIX`.
+        #[arg(value_parser = BucketUrlParser)]
+        url: BucketUrl,
+        /// Data directory of a running member. The check then also fails if the prefix belongs to
+        /// another cluster.
+        #[arg(long, env = "BLOCKRAFT_DATADIR")]
+        #[arg(value_parser = PathBufValueParser::new().map(resolve_running_member_dir))]
+        datadir: Option<PathBuf>,
+    },
+    /// Make a restored or moved cluster the only one that saves to a prefix. Earlier backups stay,
+    /// and the cluster that saved them is refused from now on.
+    TakeOver {
+        /// The bucket, as `s3://BUCKET/PREFIX`.
+        #[arg(value_parser = BucketUrlParser)]
+        url: BucketUrl,
+        /// The backup below the prefix from which this cluster was restored. It stands for the
+        /// prefix until the cluster has saved. Defaults to the newest.
+        #[arg(long, value_name = "URL", value_parser = BucketUrlParser)]
+        from: Option<BucketUrl>,
+        /// The member that receives the request.
+        #[command(flatten)]
+        node: RunningNodeArgs,
+    },
+    /// Delete one backup from an S3 bucket.
+    Delete {
+        /// The backup's own URL, from `snapshot list`.
         #[arg(value_parser = BucketUrlParser)]
         url: BucketUrl,
     },
@@ -74,7 +110,7 @@ pub struct BackupScheduleArgs {
     #[arg(long, env = "BLOCKRAFT_BACKUP_INTERVAL", value_name = "TIME")]
     #[arg(value_parser = parse_interval)]
     pub backup_interval: Option<Duration>,
-    /// Number of this cluster's backups to keep in the bucket. Defaults to 24.
+    /// Number of scheduled backups to keep in the bucket. Defaults to 24.
     #[arg(long, env = "BLOCKRAFT_BACKUP_KEEP", value_name = "COUNT")]
     pub backup_keep: Option<NonZeroU32>,
 }

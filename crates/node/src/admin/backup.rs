@@ -11,19 +11,15 @@ use super::socket_protocol::{
 };
 use blockraft_api::ClusterStatus;
 use blockraft_pipeline::observe::{ActiveReadinessFaults, ReadinessFault};
-use blockraft_primitives::{
-    MemberChainKind, MemberMode, NodeId, limits::OPERATOR_REQUEST_BYTES_MAX,
-};
-use blockraft_raft::applied_cluster_members;
+use blockraft_primitives::{MemberChainKind, MemberMode, limits::OPERATOR_REQUEST_BYTES_MAX};
 use blockraft_storage::{
-    Store, read_datadir_identity,
+    Store,
     state_transfer::{
         BackupAttachment, StateTransferError, StateTransferPart, StateTransferRequest,
         StateTransferSource, backup::BackupSource,
     },
 };
 use std::{
-    collections::BTreeSet,
     io::{self, Read, Write},
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
@@ -87,15 +83,6 @@ impl LiveBackupSource {
     /// Sets the files that the backup carries beside the chain.
     pub fn with_attachments(self, attachments: Vec<BackupAttachment>) -> Self {
         Self { attachments, ..self }
-    }
-
-    /// Returns the Raft ids of the members. A cluster that was restored, recovered or created again
-    /// shares none with its predecessor.
-    pub fn fetch_member_ids(&mut self) -> Result<BTreeSet<NodeId>, StateTransferError> {
-        let own = read_datadir_identity(&self.datadir)?.node_id;
-        let members = applied_cluster_members(&self.fetch_position()?.applied)?;
-        // A restored member has its predecessor's membership until it has applied its own.
-        Ok(if members.contains_key(&own) { members.into_keys().collect() } else { [own].into() })
     }
 
     fn send_request(&mut self, request: &StateTransferRequest) -> io::Result<(u8, Vec<u8>)> {

@@ -2,12 +2,13 @@
 
 use super::describe_block_range;
 use anyhow::Context;
-use blockraft_bucket::{SavedBucketBackup, is_url};
+use blockraft_bucket::{BackupOrigin, BackupRetention, SavedBucketBackup, is_url};
 use blockraft_devnet::devnet_backup;
 use blockraft_host::{
     output_file::{self, is_standard_output},
     signal_cleanup,
 };
+use blockraft_member::devnet_member::development_root;
 use blockraft_node::backup::LiveBackupSource;
 use blockraft_options::{BucketUrl, SnapshotSaveArgs};
 use blockraft_primitives::node_number_from_raft_id;
@@ -50,7 +51,7 @@ pub(super) fn run(args: &SnapshotSaveArgs) -> anyhow::Result<(Value, String)> {
     let name = if is_stream { Path::new(STANDARD_OUTPUT) } else { file };
     let mut progress = copy_progress_printer("saved");
     let mut node = LiveBackupSource::connect(datadir)?;
-    let development_root = devnet_backup::development_root(datadir);
+    let development_root = development_root(datadir);
     if let Some(root) = &development_root {
         node = node.with_attachments(devnet_backup::collect_attachments(root)?);
     }
@@ -58,8 +59,10 @@ pub(super) fn run(args: &SnapshotSaveArgs) -> anyhow::Result<(Value, String)> {
     let failure = || format!("cannot write {}", name.display());
     let mut in_bucket = None;
     let saved = if let Some(bucket) = &bucket {
+        let origin = if args.scheduled { BackupOrigin::Schedule } else { BackupOrigin::Command };
+        let retention = BackupRetention { origin, keep };
         let SavedBucketBackup { url, saved, warnings } =
-            blockraft_bucket::save_to_bucket(&mut node, bucket, keep, &mut progress)
+            blockraft_bucket::save_to_bucket(&mut node, bucket, retention, &mut progress)
                 .with_context(failure)?;
         in_bucket = Some((PathBuf::from(url), warnings));
         Ok(saved)

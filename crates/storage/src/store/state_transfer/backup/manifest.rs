@@ -141,6 +141,14 @@ impl BackupManifest {
         self.blocks.last().map_or(self.plan.base, |file| file.last)
     }
 
+    /// Reads the log position and the membership of a backup whose files are in `store`.
+    pub fn read_remote_position(
+        &self,
+        store: &Arc<dyn RemoteBackupStore>,
+    ) -> Result<StateMachineMetadata, StorageError> {
+        self.remote_file_list(store).read_position()
+    }
+
     /// Reads a folder's manifest. Returns `None` if the folder holds no backup.
     pub(super) fn read(folder: &Path) -> Result<Option<Self>, StorageError> {
         let path = folder.join(MANIFEST_FILE_NAME);
