@@ -163,7 +163,7 @@ has_no_test_methods() {
 }
 has_test_methods() { call "$1" evm_snapshot '[]' >/dev/null || fail "node$1 has lost its test methods"; }
 check_recorded_volumes aead74f has_no_test_methods
-check_upgrade 009aa803 "${BLOCKRAFT_PREVIOUS:-$releases/blockraft-009aa803}" has_test_methods
+check_upgrade b5742d60 "${BLOCKRAFT_PREVIOUS:-$releases/blockraft-b5742d60}" has_test_methods
 
 echo "compose-check: three nodes start from the image that BLOCKRAFT_IMAGE names"
 BLOCKRAFT_IMAGE=blockraft:prebuilt

@@ -107,6 +107,8 @@ class RpcClient:
         self.port = port
         self.url = f"http://127.0.0.1:{port}"
         self.ws = f"ws://127.0.0.1:{port}"
+        # The path of JSON-RPC requests, which may hold a key.
+        self.path = "/"
         self._connection = self._connect() if keep_alive else None
 
     def _connect(self) -> HTTPConnection:
@@ -136,7 +138,7 @@ class RpcClient:
 
     def post(self, body: Json, headers: Headers = None) -> Json:
         """Posts a request or a batch, and returns the response. Raises `OSError` unless the HTTP status is 200."""
-        status, text = self.request("/", json.dumps(body).encode(), headers)
+        status, text = self.request(self.path, json.dumps(body).encode(), headers)
         if status != 200:
             raise OSError(f"HTTP status {status} from {self.url}: {text}")
         return json.loads(text)

@@ -4,6 +4,7 @@
 import argparse
 import contextlib
 import json
+import os
 import re
 import subprocess
 import sys
@@ -12,6 +13,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+from cluster_folder import regenerate
+from s3_mock import serving_buckets
 from support import Process, RpcClient, free_ports, release_port, until
 
 HERE = Path(__file__).resolve().parent
@@ -27,7 +30,7 @@ def call(client, method, params):
 
 
 @contextlib.contextmanager
-def serving(program, directory, command, before=()):
+def serving(program, directory, command, before=(), env=None):
     """Runs the commands in `before`, then serves `command` and yields its client."""
     port, log_path = free_ports(PORT_COUNT), Path(directory, "output.log")
     client = RpcClient(port)
@@ -36,10 +39,10 @@ def serving(program, directory, command, before=()):
         return [program, *(word.format(dir=directory, port=port, other_port=port + 4) for word in words)]
 
     with log_path.open("ab") as log:
-        streams = {"stdout": log, "stderr": log}
+        options = {"stdout": log, "stderr": log, "env": env}
         for words in before:
-            subprocess.run(line(words), check=False, stdin=subprocess.DEVNULL, **streams)
-        with Process(line(command), **streams) as node:
+            subprocess.run(line(words), check=False, stdin=subprocess.DEVNULL, **options)
+        with Process(line(command), **options) as node:
             try:
                 node.wait_until_serving(client)
             except (RuntimeError, TimeoutError):
@@ -59,21 +62,40 @@ def extends(old, new):
     return old == new
 
 
-def check_data(program, archive):
-    """Yields a description and a verdict for each response that the release recorded."""
-    record = json.loads(archive.with_name(archive.name.replace(".tar.zst", ".json")).read_text())
-    with tempfile.TemporaryDirectory() as directory:
-        subprocess.run(["tar", "--zstd", "--no-same-owner", "-xf", archive, "-C", directory], check=True)
-        with serving(program, directory, record["command"], record.get("before", ())) as client:
+def json_output(program, words, env):
+    """Returns what a command prints with `-o json`, or its error."""
+    result = subprocess.run([program, *words, "-o", "json"], capture_output=True, text=True, check=False, stdin=subprocess.DEVNULL, env=env)
+    return json.loads(result.stdout) if result.returncode == 0 else result.stderr
+
+
+def replay(program, directory, record):
+    """Yields the subject of each recorded result, the release's result and the program's."""
+    buckets = Path(directory, "buckets")
+    with serving_buckets(buckets) if buckets.exists() else contextlib.nullcontext({}) as variables:
+        env = os.environ | variables
+        for words, expected in record.get("outputs", ()):
+            yield " ".join(words), expected, json_output(program, words, env)
+
+        with serving(program, directory, record["command"], record.get("before", ()), env) as client:
+            client.path = "/" + record.get("key", "")
             for method, params, expected in record["answers"]:
                 # A write needs a leader, and a cluster that was killed shows its last block only once it has one.
                 if method == "eth_sendRawTransaction" or record["command"][0] == "devnet":
                     until("a ready member", lambda: client.request("/readyz")[0] == 200)
-                got = call(client, method, params)
-                yield f"{archive.relative_to(HERE)}: {method} {params} was {expected}, is {got}", extends(expected, got)
+                yield f"{method} {params}", expected, call(client, method, params)
 
 
-def options(program, command):
+def check_data(program, archive):
+    """Yields a description and a verdict for each result that the release recorded."""
+    record = json.loads(archive.with_name(archive.name.replace(".tar.zst", ".json")).read_text())
+    with tempfile.TemporaryDirectory() as directory:
+        subprocess.run(["tar", "--zstd", "--no-same-owner", "-xf", archive, "-C", directory], check=True)
+        results = regenerate(program, Path(directory, record["folder"])) if "folder" in record else replay(program, directory, record)
+        for subject, expected, got in results:
+            yield f"{archive.relative_to(HERE)}: {subject} was {expected}, is {got}", extends(expected, got)
+
+
+def offered_options(program, command):
     """Returns the flags, variables and values in the help of a command; `None` if the command does not exist."""
     result = subprocess.run([program, *command.split(), "--help"], capture_output=True, text=True, check=False)
     text = result.stdout
@@ -84,7 +106,7 @@ def options(program, command):
 def check_commands(program: Path, file: Path) -> Iterator[tuple[str, bool]]:
     """Yields a description and a verdict for each option of the commands that a release's file lists."""
     for command, names in json.loads(file.read_text())["commands"].items():
-        present = options(program, command) or set()
+        present = offered_options(program, command) or set()
         yield from ((f"{file.parent.name}: `{program.name} {command}` lacks {name}", name in present) for name in names)
 
 

@@ -22,7 +22,7 @@ from check import check_data
 from fetch import default_folder
 from support import Json, Process, RpcClient, RpcError, free_ports, until
 
-LAST_RELEASE = "009aa803"
+LAST_RELEASE = "b5742d60"
 GENESIS = TESTS.parent / "genesis/devnet-3.json"
 SENDER = "0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266"
 RECIPIENT = "0x000000000000000000000000000000000000dEaD"

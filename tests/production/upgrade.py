@@ -14,8 +14,8 @@ sys.path.insert(0, str(manual.ROOT / "tests/bucket"))
 from s3_server import ACCESS_KEY, SECRET, S3Server
 
 BUCKET_ADDRESS = "203.0.113.9"
-# An edit that the operator has made under the previous release.
-EARLIER_EDIT = 'http-corsdomain = "https://app.example.org"'
+# An option that the operator has set under the previous release.
+EARLIER_OPTION = 'http-corsdomain = "https://app.example.org"'
 
 
 def found_with_previous_release(site: Site) -> None:
@@ -23,19 +23,16 @@ def found_with_previous_release(site: Site) -> None:
     site.use_release(site.inputs.previous_binary, site.inputs.previous_package)
     site.boot("node1", 1)
     site.boot("node2", 2)
-    node3 = site.boot("node3", 3, is_behind_nat=True)
+    site.ssh.require_sudo(site.boot("node3", 3, is_behind_nat=True))
     site.boot("lb", 9)
 
     genesis, init, *installation = manual.commands("deploy.md#three-machines", site.inputs.previous_commit)
     site.run(genesis)
-    # That release needs both addresses of a machine behind NAT.
-    site.run(init.replace("node3", f"node3={node3.address},{node3.private_address}"))
-    for file in site.desk.glob("prod/*/node.toml"):
-        file.write_text(f"{EARLIER_EDIT}\n{file.read_text()}")
+    site.run(init)
+    site.describe(f"[options]\n{EARLIER_OPTION}\n")
     for command in installation + manual.commands("forwarder.md#one-name-for-all-forwarders", site.inputs.previous_commit):
         site.run(command)
 
-    site.ssh.require_sudo(node3)
     site.use_release(site.inputs.binary, site.inputs.package)
 
 
@@ -56,7 +53,7 @@ def upgrade(site: Site, traffic: Traffic) -> None:
 
     site.follow("upgrade.md#upgrade-the-members", 1)
     assert releases() == [new, new, new]
-    assert EARLIER_EDIT in site.description.read_text()
+    assert EARLIER_OPTION in site.description.read_text()
     site.run("for backup in prod/backups/*; do blockraft snapshot verify $backup || exit; done")
     traffic.wait_for_progress()
 
@@ -113,7 +110,7 @@ def replace_leader(site: Site, traffic: Traffic) -> None:
 
     site.ssh.require_sudo(site.boot("node4", 4))
     site.follow("members.md#replace-a-machine", 2)
-    assert machines_with(site, EARLIER_EDIT) == ["node1", "node3", "node4"]
+    assert machines_with(site, EARLIER_OPTION) == ["node1", "node3", "node4"]
 
     step("the replaced host returns, and reaches no port")
     others = site.running_hosts()

@@ -7,7 +7,10 @@ mod machines;
 mod refusals;
 mod safe_defaults;
 
-use crate::cluster::harness::{blockraft_command, reserve_ports};
+use crate::cluster::{
+    harness::{blockraft_command, reserve_ports},
+    upgrade::unpack_recording,
+};
 use blockraft_test_support::NodeProcess;
 use std::{collections::BTreeMap, fs, os::unix::fs::MetadataExt, path::PathBuf};
 use tempfile::TempDir;
@@ -33,6 +36,11 @@ impl Workplace {
         let place = Self::new();
         place.succeed(&init_line(""));
         place
+    }
+
+    /// Unpacks a folder of release 0.8.0, whose `cluster.toml` also held the state.
+    fn with_unconverted_folder(recording: &str) -> Self {
+        Self(unpack_recording(&format!("009aa803/folders/{recording}")))
     }
 
     fn path(&self, name: &str) -> PathBuf {

@@ -19,8 +19,8 @@ use std::{
 };
 use tempfile::TempDir;
 
-/// The commit of the previous release, 0.8.0.
-const PREVIOUS_RELEASE: &str = "009aa803";
+/// The commit of the previous release, 0.9.0.
+const PREVIOUS_RELEASE: &str = "b5742d60";
 const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the program of the previous release, or reports why the test does not run.
@@ -44,7 +44,7 @@ pub(crate) fn previous_release() -> Option<PathBuf> {
 }
 
 /// Unpacks what a release has stored, from `tests/compat/RECORDING.tar.zst`.
-pub(super) fn unpack_recording(recording: &str) -> TempDir {
+pub(crate) fn unpack_recording(recording: &str) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let archive = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join(format!("../../tests/compat/{recording}.tar.zst"));

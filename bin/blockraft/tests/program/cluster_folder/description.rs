@@ -1,8 +1,7 @@
 //! Tests of `cluster.toml`, and of the edits that are moved into it.
 
 use super::{Workplace, init_line};
-use crate::cluster::upgrade::previous_release;
-use std::{fs, os::unix::fs::PermissionsExt, process::Command};
+use std::{fs, os::unix::fs::PermissionsExt};
 
 impl Workplace {
     fn replace(&self, name: &str, old: &str, new: &str) {
@@ -101,20 +100,10 @@ fn edits_of_generated_options_move_into_the_description() {
 }
 
 #[test]
-fn folder_of_the_previous_release_is_converted_with_its_edits() {
-    let Some(previous) = previous_release() else { return };
-    let place = Workplace::new();
+fn folder_without_a_description_is_converted_with_its_edits() {
+    // Node 2 has been replaced by node4, and node5 and a balancer have been added.
+    let place = Workplace::with_unconverted_folder("changed-members");
     let init = init_line("--name rpc.example.org");
-    for line in [
-        init.as_str(),
-        "cluster add --dir prod --replace 2 node4=192.0.2.4",
-        "cluster add --dir prod node5=192.0.2.5",
-        "cluster add --dir prod --balancer lb=192.0.2.9",
-    ] {
-        let output =
-            Command::new(&previous).args(line.split_whitespace()).current_dir(&place.0).output();
-        assert!(output.unwrap().status.success(), "{line}");
-    }
     for host in ["node1", "node3", "node4", "node5"] {
         place.append(&format!("prod/{host}/node.toml"), "rpc.txfeecap = 0.5\n");
     }

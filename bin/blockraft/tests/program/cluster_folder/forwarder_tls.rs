@@ -132,15 +132,9 @@ fn cluster_of_the_previous_release_changes_to_tls_and_never_back() {
 }
 
 #[test]
-fn folder_of_the_previous_release_gets_the_new_defaults() {
-    let Some(previous) = previous_release() else { return };
-    let place = Workplace::new();
+fn converted_folder_gets_the_new_defaults() {
+    let place = Workplace::with_unconverted_folder("operators-and-a-balancer");
     let line = init_line("--operators 192.0.2.0/24");
-    for line in [line.as_str(), "cluster add --dir prod --balancer lb=192.0.2.9"] {
-        let output =
-            Command::new(&previous).args(line.split_whitespace()).current_dir(&place.0).output();
-        assert!(output.unwrap().status.success(), "{line}");
-    }
     place.append("prod/node2/node.toml", "history = 5\n");
     let revision = || place.variable("node1", "MACHINE_REVISION").unwrap().parse::<u64>().unwrap();
     let former_revision = revision();

@@ -1,7 +1,7 @@
 //! Tests of the commands that reach machines, with an `ssh` that plays prepared responses.
 
 use super::{Workplace, init_line};
-use crate::cluster::{harness::blockraft_command, upgrade::previous_release};
+use crate::cluster::harness::blockraft_command;
 use serde_json::{Value, json};
 use std::{fs, os::unix::fs::PermissionsExt, process::Command};
 
@@ -114,16 +114,7 @@ fn description_may_change_before_the_chain_is_founded() {
 
 #[test]
 fn chain_that_has_run_or_may_have_run_is_not_founded_again() {
-    let mut places = vec![working_cluster()];
-    if let Some(previous) = previous_release() {
-        let place = Workplace::new();
-        let mut init = Command::new(previous);
-        init.args(init_line("").split_whitespace()).current_dir(&place.0);
-        assert!(init.output().unwrap().status.success());
-        places.push(place);
-    }
-
-    for place in places {
+    for place in [working_cluster(), Workplace::with_unconverted_folder("founders")] {
         place.report_new_machines(&["node1", "node2", "node3"]);
         let text = place.run_with_machines("cluster apply --dir prod", 1);
         assert_contains(&text, "a second one is never founded");

@@ -8,7 +8,7 @@ use blockraft_test_support::{RpcClient, wait_until};
 use serde_json::json;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn test_key_works_throughout_an_upgrade_and_keys_are_added_only_after_it() {
+async fn keys_work_and_can_be_added_throughout_an_upgrade() {
     let Some(program) = previous_release() else { return };
     let dir = tempfile::tempdir().unwrap();
     let key = [("BLOCKRAFT_TEST_KEY", "the-test-key")];
@@ -16,6 +16,7 @@ async fn test_key_works_throughout_an_upgrade_and_keys_are_added_only_after_it()
     let upgraded = net.node(1).datadir.clone();
     let url = net.cluster_url.clone().unwrap();
 
+    let mut secrets = Vec::new();
     for id in 1..=3 {
         net.node(id).restart_gracefully().await;
         for url in [&net.node(id).url, &url] {
@@ -23,14 +24,15 @@ async fn test_key_works_throughout_an_upgrade_and_keys_are_added_only_after_it()
             wait_until("a test method", || with_key.try_call("evm_mine", json!([])).ok());
             assert!(call(url, "", "evm_mine").body.contains("test key"));
         }
-        if id < 3 {
-            let refusal = key_command(&upgraded, "add shop --allow read").unwrap_err();
-            assert!(refusal.contains("upgrade it first"), "{refusal}");
+
+        secrets.push(add_key(&upgraded, &format!("shop-{id} --allow read")));
+        for url in net.nodes.iter().map(|node| &node.url).chain([&url]) {
+            for secret in &secrets {
+                wait_for_status(&format!("{url}/{secret}"), 200);
+            }
         }
     }
 
-    let secret = add_key(&upgraded, "shop --allow read");
-    wait_for_status(&format!("{url}/{secret}"), 200);
     wait_until("the log has the test key", || {
         key_command(&upgraded, "list").unwrap().to_string().contains("test-key").then_some(())
     });
