@@ -221,8 +221,7 @@ pub struct MemberStatus {
     pub matched: Option<u64>,
     /// Whether the member has responded to the leader recently; only the leader knows.
     pub answers: Option<bool>,
-    /// Whether the member is ready for clients. Only `member list` reports it, and only of members
-    /// of release 0.8.0 or later.
+    /// Whether the member is ready for clients. Only `member list` reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<bool>,
     /// The reasons why [`Self::ready`] is false.

@@ -187,7 +187,7 @@ mod tests {
         let mut report = report(random)?;
         let age = ClusterAge { since_restore_ms: Some(100 - at_ms), led_for_ms: 0 };
         report.origin =
-            ClusterOrigin { genesis_hash: Some(B256::ZERO), restored_at_ms: Some(at_ms), age };
+            ClusterOrigin { genesis_hash: B256::ZERO, restored_at_ms: Some(at_ms), age };
         Some(report)
     }
 
@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn restored_cluster_of_another_chain_replaces_nothing() {
         let mut known = report(&[1, 1, 1]).unwrap();
-        known.origin.genesis_hash = Some(B256::repeat_byte(1));
+        known.origin.genesis_hash = B256::repeat_byte(1);
         let mut identity = ClusterIdentity::new(3);
         identity.record(0, restored_report(10, &[2]), true);
         identity.record(1, Some(known.clone()), true);

@@ -64,7 +64,6 @@ impl RequestIdDeadlineIssuer {
             forwarder: self.forwarder_id,
             sequence: self.next_sequence.fetch_add(1, Relaxed),
             attempt: 0,
-            lost_poll_count: 0,
         }
     }
 

@@ -316,7 +316,7 @@ impl WebSocketBridge {
             if !request.attempts.may_repeat() && !is_confirmed {
                 self.unsent.push_front(request);
                 pings.pending_sequence = self.unsent.iter().map(|it| it.attempts.sequence()).max();
-                return stream.send(ForwarderControlLine::Ping { barrier: false }, Bytes::new());
+                return stream.send(ForwarderControlLine::Ping {}, Bytes::new());
             }
 
             let min_position = request.attempts.prepare(routing, self.generation);
@@ -402,7 +402,7 @@ impl WebSocketBridge {
                 let close = CloseFrame::new(CLOSE_TRY_AGAIN_LATER, &reason);
                 return Err(MemberSocketEndReason::Close(close));
             }
-            MemberControlLine::Pong { .. } => {
+            MemberControlLine::Pong {} => {
                 let sequence = pings.pending_sequence.take().ok_or_else(malformed_message)?;
                 pings.confirmed_sequence = Some(sequence);
             }

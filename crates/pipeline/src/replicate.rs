@@ -1,7 +1,7 @@
 //! Replicate: the chain as the state machine behind Raft. `blockraft_raft` stores the entries on a
 //! majority, and then passes them to [`ChainRaftApplication`].
 
-pub(crate) mod legacy_head_check;
+pub(crate) mod pulled_chain_comparison;
 pub(crate) mod raft_state_machine;
 pub(crate) mod skipped_log_entries;
 pub(crate) mod state_transfer_donor;

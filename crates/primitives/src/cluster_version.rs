@@ -45,7 +45,7 @@ impl ClusterVersion {
     pub const LATEST: Self = Self::V10;
     /// The newest cluster version of the previous release. Every member must support it, so a
     /// leader proposes its entries without a check.
-    pub const OLDEST_SUPPORTED: Self = Self::V9;
+    pub const OLDEST_SUPPORTED: Self = Self::V10;
 
     /// Returns the version's number, which begins at 1.
     pub const fn number(self) -> u8 {

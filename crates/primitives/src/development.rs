@@ -259,7 +259,7 @@ pub struct AccountEdit {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_storage: bool,
     /// Whether an account that becomes empty is removed with its storage, because a saved block has
-    /// destroyed it. Release 0.8.0 lacks this field, so only a node without peers proposes it.
+    /// destroyed it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_destroyed: bool,
 }

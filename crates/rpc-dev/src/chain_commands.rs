@@ -53,7 +53,7 @@ async fn wait_for_cluster_version(api: &RpcApi) -> RpcResult<()> {
     while api.store.settings().cluster_version() < ClusterVersion::OLDEST_SUPPORTED {
         if Instant::now() >= deadline {
             let text = "no leader has raised the cluster's version: start a majority of the \
-                        members, and upgrade those that run a release before 0.8.0";
+                        members, and upgrade those that run a release before 0.9.0";
             return Err(RpcError::new(UNAVAILABLE_CODE, text));
         }
         sleep(CLUSTER_VERSION_POLL_INTERVAL).await;

@@ -361,13 +361,7 @@ impl SavedBlockLoader {
             return Ok(self.empty_block(number, parent));
         }
         let read = self.state.read_block(number);
-        let mut block = read.map_err(|error| format!("block {number} cannot be read: {error}"))?;
-        if self.origin == StateLoadOrigin::Request {
-            // Another member may lack this field. The edit still clears every value.
-            for edit in &mut block.edits {
-                edit.is_destroyed = false;
-            }
-        }
+        let block = read.map_err(|error| format!("block {number} cannot be read: {error}"))?;
 
         // Time may go back, but no hardfork may become inactive again.
         let spec = self.api.chain_spec();

@@ -180,7 +180,7 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
         match member.release {
             ReleaseCompatibility::Current => {}
             ReleaseCompatibility::Older => {
-                writeln!(out, "Node {id} runs a release before 0.8.0 and is refused: upgrade it")?
+                writeln!(out, "Node {id} runs a release before 0.9.0 and is refused: upgrade it")?
             }
             ReleaseCompatibility::Unknown => {
                 writeln!(out, "Node {id} does not respond: check that it is running this release")?

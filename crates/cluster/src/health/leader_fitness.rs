@@ -293,7 +293,7 @@ impl LeaderFitness {
             can_unwind: self.monitor.can_unwind(),
             impediments,
             readiness,
-            block_clock_ms: Some(self.clock.now().unix_ms),
+            block_clock_ms: self.clock.now().unix_ms,
             founding: self.monitor.founding.get(),
             directory: self.monitor.directory,
         };

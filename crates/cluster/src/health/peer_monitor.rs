@@ -337,7 +337,7 @@ impl PeerMonitor {
         }
 
         let sample = PeerClockSample {
-            unix_ms: details.block_clock_ms.unwrap_or(condition.unix_ms),
+            unix_ms: details.block_clock_ms,
             is_fit_to_lead: condition.is_fit,
             sent_at,
             received_at: Instant::now(),

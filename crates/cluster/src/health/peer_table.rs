@@ -193,7 +193,7 @@ mod tests {
             ("stalled", current.clone(), Some(true), None, 2),
             ("silent", current.clone(), None, None, 2),
             ("never probed", None, None, None, 2),
-            ("too old", release_of(ClusterVersion::V8), Some(true), Some("version V9"), 2),
+            ("too old", release_of(ClusterVersion::V9), Some(true), Some("version V10"), 2),
         ] {
             let mut table = PeerTable::default();
             for (id, program, is_fit_to_lead) in [

@@ -96,9 +96,10 @@ pub(crate) struct HealthProbeDetails {
     /// The report that [`HealthProbe::wants_readiness`] requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) readiness: Option<ReadinessReport>,
-    /// The member's clock for block timestamps, in Unix milliseconds; `None` in release 0.8.0.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) block_clock_ms: Option<u64>,
+    /// The member's clock for block timestamps, in Unix milliseconds. The default lets the response
+    /// of an unsupported release decode, so that its member is recognised and excluded.
+    #[serde(default)]
+    pub(crate) block_clock_ms: u64,
     /// The restore or recovery that has founded the cluster, if the member knows of one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) founding: Option<ClusterFounding>,
@@ -200,7 +201,7 @@ mod tests {
             follow: None,
             impediments: WriteImpediments::default(),
             readiness: None,
-            block_clock_ms: None,
+            block_clock_ms: 1_800_000_000_001,
             founding: None,
             directory: None,
         };

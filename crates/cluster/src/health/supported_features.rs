@@ -7,10 +7,6 @@ use blockraft_primitives::{ClusterVersion, schedulable_hardfork_keys};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, sync::LazyLock};
 
-/// The names of settings and other features, one per line. Release 0.8.0 excludes a member that
-/// does not report those which its log uses.
-const FEATURE_NAMES: &str = include_str!("feature_names.txt");
-
 /// The named features that a release reports in health probes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReleaseCapabilities(BTreeSet<String>);
@@ -19,7 +15,7 @@ impl ReleaseCapabilities {
     /// Returns the features of the running program.
     pub(crate) fn local() -> &'static Self {
         static LOCAL_CAPABILITIES: LazyLock<ReleaseCapabilities> = LazyLock::new(|| {
-            let names = schedulable_hardfork_keys().chain(FEATURE_NAMES.lines()).map(str::to_owned);
+            let names = schedulable_hardfork_keys().map(str::to_owned);
             let versions = (1..=ClusterVersion::LATEST.number()).map(version_feature_name);
             ReleaseCapabilities(names.chain(versions).collect())
         });
@@ -48,7 +44,7 @@ mod tests {
     #[test]
     fn release_reports_every_version_up_to_its_own() {
         let local = ReleaseCapabilities::local();
-        for feature in ["cluster version V1", "cluster version V7", "settings", "amsterdamTime"] {
+        for feature in ["cluster version V1", "cluster version V7", "amsterdamTime"] {
             assert!(local.has_feature(feature), "{feature}");
         }
         assert!(local.supports(ClusterVersion::LATEST));

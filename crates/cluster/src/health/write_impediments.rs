@@ -11,8 +11,7 @@ pub(crate) struct WriteImpediments {
     pub(crate) leading: Option<WriteStopCause>,
     /// Why the member cannot store log entries durably.
     pub(crate) logging: Option<WriteStopCause>,
-    /// Whether the member's disk is full or nearly so. Release 0.8.0 shows that only in `leading`,
-    /// where another cause can hide it.
+    /// Whether the member's disk is full or nearly so. In `leading`, another cause can hide that.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) lacks_disk_space: bool,
     /// Whether the member keeps failing to build a block that no other member has built either.

@@ -128,13 +128,6 @@ pub async fn execute_membership_command(
         .request_from_leader(command, || execute_as_leader(monitor, own_status, command), deadline)
         .await
     {
-        // A leader of release 0.8.0 reports success whichever member has taken over.
-        Ok(MembershipCommandResponse::Done(cluster)) => match (command, cluster.leader) {
-            (MembershipCommand::MoveLeader { to: Some(id) }, Some(leader)) if leader != *id => {
-                MembershipCommandResponse::other_leader(*id, leader)
-            }
-            _ => MembershipCommandResponse::Done(cluster),
-        },
         Ok(response) => response,
         Err(LeaderRequestError::NoLeader) => MembershipCommandResponse::NotLeader,
         Err(error) => MembershipCommandResponse::Refused(format!(

@@ -21,11 +21,6 @@ const KEYS_VERSION: ClusterVersion = ClusterVersion::V10;
 impl SettingsService {
     /// Changes the key table, and waits until this member has applied the change.
     pub async fn change_keys(&self, change: &KeyChange) -> SettingsCommandResponse {
-        // An older leader could not decode the request.
-        if let Err(refusal) = self.check_key_support().await {
-            return refusal;
-        }
-
         let request = ForwardedSettingsRequest::Keys(change.clone());
         let locally = || self.change_keys_as_leader(change).boxed();
         let deadline = Instant::now() + Duration::from_millis(NO_LEADER_TIMEOUT_MS);
@@ -94,9 +89,6 @@ impl SettingsService {
         if !is_leader || self.peers.read_barrier(deadline).await.is_err() {
             return SettingsCommandResponse::NotLeader;
         }
-        if let Err(refusal) = self.check_key_support().await {
-            return refusal;
-        }
 
         match timeout(CHANGE_COMMIT_TIMEOUT, self.propose_key_change(change)).await {
             Ok(Ok(response)) => response,
@@ -123,6 +115,7 @@ impl SettingsService {
                 return Ok(SettingsCommandResponse::Refused(error.to_string()));
             }
 
+            // A new chain begins with the first version.
             if settings.cluster_version() < KEYS_VERSION {
                 self.propose(SettingsEntryContent::Version(KEYS_VERSION)).await?;
                 continue;
@@ -131,19 +124,5 @@ impl SettingsService {
                 return Ok(SettingsCommandResponse::Done(Box::new(self.settings_report(&[]))));
             }
         }
-    }
-
-    /// Fails unless the cluster version has keys, or every member supports that version.
-    async fn check_key_support(&self) -> Result<(), SettingsCommandResponse> {
-        if self.chain.store().settings().cluster_version() >= KEYS_VERSION {
-            return Ok(());
-        }
-        let members = self.probe_members().await;
-        self.check_member_releases(&members, &SettingsEntryContent::Version(KEYS_VERSION)).map_err(
-            |error| {
-                let text = format!("keys need release 0.9.0 or later on every member, but {error}");
-                SettingsCommandResponse::Refused(text)
-            },
-        )
     }
 }

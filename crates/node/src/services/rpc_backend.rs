@@ -204,7 +204,7 @@ impl RpcBackend for NodeRpcBackend {
     fn cluster_origin(&self) -> ClusterOrigin {
         let founding = self.monitor.founding.get().filter(|founding| founding.has_served);
         ClusterOrigin {
-            genesis_hash: Some(self.chain.store().genesis().hash()),
+            genesis_hash: self.chain.store().genesis().hash(),
             restored_at_ms: founding.map(|founding| founding.at_ms),
             age: self.monitor.cluster_age(),
         }

@@ -26,9 +26,6 @@ pub struct ForwardedRequestId {
     pub sequence: u64,
     /// The number of earlier attempts that may have reached a member.
     pub attempt: u32,
-    /// Unused, and sent as 0. Members of release 0.8.0 require it.
-    #[serde(default)]
-    pub lost_poll_count: u64,
 }
 
 /// The id and deadline that a forwarder attaches to a request.
@@ -62,9 +59,6 @@ pub struct DeadlineExtension {
 pub struct ClockReport {
     /// The time of the report.
     pub now: ProcessClockTime,
-    /// Unused, and sent as `true`. Forwarders of release 0.8.0 require it.
-    #[serde(default)]
-    pub are_deadlines_enforced: bool,
 }
 
 /// Returns the error message's advice to the client of a request that must not run twice and whose

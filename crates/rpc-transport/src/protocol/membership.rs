@@ -23,8 +23,8 @@ pub struct MembershipReport {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClusterOrigin {
-    /// The hash of the chain's first block. Members of release 0.8.0 report none.
-    pub genesis_hash: Option<B256>,
+    /// The hash of the chain's first block.
+    pub genesis_hash: B256,
     /// The time at which the cluster began to serve after a restore or a recovery, in Unix
     /// milliseconds.
     pub restored_at_ms: Option<u64>,
@@ -86,8 +86,7 @@ impl MembershipReport {
 
     /// Returns whether the reporting process belongs to a later cluster of the chain of `other`.
     pub fn is_restored_after(&self, other: &Self) -> bool {
-        let hashes = self.origin.genesis_hash.zip(other.origin.genesis_hash);
-        hashes.is_none_or(|(own, other)| own == other)
+        self.origin.genesis_hash == other.origin.genesis_hash
             && self.origin.restored_at_ms > other.origin.restored_at_ms
             && !self.belongs_to(other)
     }

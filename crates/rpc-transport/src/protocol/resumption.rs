@@ -40,12 +40,8 @@ pub enum ForwarderControlLine {
         /// The point up to which notifications have been sent.
         cursor: Option<HeadHistoryCursor>,
     },
-    /// Requests a [`MemberControlLine::Pong`].
-    Ping {
-        /// Unused, and sent as `false`. Members of release 0.8.0 require it.
-        #[serde(default)]
-        barrier: bool,
-    },
+    /// Requests a [`MemberControlLine::Pong`]. Without its braces, it would not be a JSON object.
+    Ping {},
 }
 
 /// The JSON line that starts each WebSocket message from a member to the forwarder.
@@ -90,11 +86,7 @@ pub enum MemberControlLine {
         reason: String,
     },
     /// The response to a [`ForwarderControlLine::Ping`].
-    Pong {
-        /// Unused, and sent as `false`. Forwarders of release 0.8.0 require it.
-        #[serde(default)]
-        passed_barrier: bool,
-    },
+    Pong {},
 }
 
 /// The subscriptions that a request has added and removed. They travel with its response, so the
@@ -132,4 +124,22 @@ pub fn take_control_line<T: DeserializeOwned>(message: &mut Vec<u8>) -> Option<T
     let line = serde_json::from_slice(&message[..end]).ok()?;
     message.drain(..=end);
     Some(line)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ping_and_pong_are_objects_and_may_have_further_fields() {
+        let ping = prepend_control_line(&ForwarderControlLine::Ping {}, String::new());
+        assert_eq!(ping, "{\"Ping\":{}}\n");
+        let pong = prepend_control_line(&MemberControlLine::Pong {}, String::new());
+        assert_eq!(pong, "{\"Pong\":{}}\n");
+
+        let ping = take_control_line(&mut b"{\"Ping\":{\"barrier\":false}}\n".to_vec());
+        std::assert_matches!(ping, Some(ForwarderControlLine::Ping {}));
+        let pong = take_control_line(&mut b"{\"Pong\":{\"passed_barrier\":false}}\n".to_vec());
+        std::assert_matches!(pong, Some(MemberControlLine::Pong {}));
+    }
 }

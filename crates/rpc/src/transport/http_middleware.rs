@@ -142,7 +142,7 @@ impl HttpAccessMiddleware {
             response.insert(MEMBERSHIP_HEADER, membership_header(cluster_id, &members));
             response.insert(ORIGIN_HEADER, to_json_header(&self.api.backend.cluster_origin()));
         }
-        let clock = ClockReport { now: ProcessClockTime::now(), are_deadlines_enforced: true };
+        let clock = ClockReport { now: ProcessClockTime::now() };
         response.insert(CLOCK_HEADER, to_json_header(&clock));
 
         if let Some(position) = self.api.backend.visible_position() {

@@ -124,8 +124,8 @@ pub(super) fn accept_forwarder_message(
             }
             .boxed()
         }
-        Some(ForwarderControlLine::Ping { .. }) => async move {
-            let pong = MemberControlLine::Pong { passed_barrier: false };
+        Some(ForwarderControlLine::Ping {}) => async move {
+            let pong = MemberControlLine::Pong {};
             session.sender.send(prepend_control_line(&pong, String::new())).await;
         }
         .boxed(),

@@ -1,6 +1,8 @@
 //! Preserves the data that a pulled state would replace, unless the cluster is proven to have it.
 
-use crate::{chain::ReplicatedChain, replicate::legacy_head_check::compare_head_with_pulled_chain};
+use crate::{
+    chain::ReplicatedChain, replicate::pulled_chain_comparison::compare_head_with_pulled_chain,
+};
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{
     Address, B256,

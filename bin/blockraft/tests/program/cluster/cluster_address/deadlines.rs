@@ -35,7 +35,7 @@ async fn clock_report(url: &str) -> Value {
 
 /// Posts a call with a forwarder's stamp and a deadline that is never extended.
 async fn post_with_deadline(url: &str, sequence: usize, deadline: u64, call: Value) -> Value {
-    let id = json!({ "forwarder": 1, "sequence": sequence, "attempt": 0, "lost_poll_count": 0 });
+    let id = json!({ "forwarder": 1, "sequence": sequence, "attempt": 0 });
     let stamp = json!({ "id": id, "deadline": deadline });
     post_json(url, &format!("x-blockraft-stamp: {stamp}\r\n"), &call).await
 }

@@ -25,7 +25,7 @@ async fn poll(url: &str, filter: &Value) -> String {
 
 /// Polls a member as a forwarder's attempt whose response is never delivered.
 async fn poll_and_lose_response(url: &str, filter: &Value) -> String {
-    let id = json!({ "forwarder": 1, "sequence": 1, "attempt": 0, "lost_poll_count": 0 });
+    let id = json!({ "forwarder": 1, "sequence": 1, "attempt": 0 });
     let stamp = json!({ "id": id, "polls": { filter.as_str().unwrap(): null } });
     signs(&post_json(url, &format!("x-blockraft-stamp: {stamp}\r\n"), &poll_request(filter)).await)
 }

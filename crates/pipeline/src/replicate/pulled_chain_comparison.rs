@@ -1,5 +1,5 @@
-//! Compares a member's head with a pulled chain. A state transfer relies on this comparison if the
-//! member's position predates the recording of leaderships, which begins with cluster version 5.
+//! Compares a member's head with a pulled chain, for a state transfer in which no other member has
+//! confirmed that head.
 
 use blockraft_membership::TransferredChainContinuity;
 use blockraft_storage::{StorageError, Store};
