@@ -15,7 +15,7 @@ use blockraft_storage::{StorageError, Store};
 use blockraft_txpool::TransactionPool;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeSet, fmt, sync::Arc};
+use std::{collections::BTreeSet, fmt, net::IpAddr, sync::Arc};
 use tokio::{
     sync::{broadcast, mpsc, watch},
     time::Instant,
@@ -133,6 +133,11 @@ pub trait RpcBackend: Send + Sync {
     /// before a move is never listed, because the original of a copied cluster may run there.
     fn replicating_members(&self) -> Vec<(u64, String)> {
         Vec::new()
+    }
+
+    /// Returns whether another member has last connected to this one from `address`.
+    fn is_member_machine(&self, _address: IpAddr) -> bool {
+        false
     }
 
     /// Returns the position that covers everything that this node has shown so far; `None` if it

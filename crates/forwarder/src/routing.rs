@@ -78,6 +78,7 @@ pub(super) enum RoutingEvent {
     PrimaryChanged { from: Arc<str>, to: Arc<str>, reason: &'static str },
     Discovered(usize, Arc<str>),
     Forgotten(Arc<str>),
+    AddressesWithheld(Arc<str>),
     Excluded(Arc<str>, Exclusion),
 }
 
@@ -115,6 +116,8 @@ pub(super) struct ForwarderRouting {
     pub(super) balances: bool,
     pub(super) allows_stale_reads: bool,
     discovers: bool,
+    /// Whether the log has said that a member withholds the addresses of the others.
+    has_reported_withholding: bool,
     given_count: usize,
     /// The profile that discovered members must match; `None` unless the given members agree.
     given_profile: Option<MemberProfile>,
@@ -175,6 +178,7 @@ impl ForwarderRouting {
             balances: config.balances,
             allows_stale_reads: config.allows_stale_reads,
             discovers: config.discovers,
+            has_reported_withholding: false,
             given_count: config.members.len(),
             given_profile: None,
             shown: ShownPosition::default(),

@@ -139,7 +139,7 @@ impl ForwarderTelemetry {
 
         let counter = match event {
             RoutingEvent::PrimaryChanged { .. } => &self.primary_changes,
-            RoutingEvent::Excluded(..) => &self.exclusions,
+            RoutingEvent::Excluded(..) | RoutingEvent::AddressesWithheld(_) => &self.exclusions,
             _ => &self.membership_changes,
         };
         let Some(LogPermit { omitted }) = counter.record(Instant::now()) else { return };
@@ -167,6 +167,10 @@ impl ForwarderTelemetry {
             RoutingEvent::Forgotten(address) => {
                 tracing::info!(%address, omitted, "the cluster address no longer probes a discovered member");
             }
+            RoutingEvent::AddressesWithheld(address) => tracing::warn!(
+                %address, omitted,
+                "this member names the others only to known machines, so --discover finds none through it: add this machine to its --operator-networks, or use --forwarder-tls"
+            ),
             RoutingEvent::Excluded(
                 address,
                 reason @ (Exclusion::NestedForwarder | Exclusion::OtherSettings(_)),

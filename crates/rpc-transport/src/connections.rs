@@ -89,6 +89,9 @@ pub struct ClientConnection {
     pub peer_ip: OnceLock<IpAddr>,
     /// Whether the peer has proved with a certificate that it is a forwarder of this cluster.
     pub is_trusted_forwarder: AtomicBool,
+    /// Whether the peer is on this machine, or has been admitted by a port that serves only
+    /// forwarders and operators.
+    pub is_own_or_admitted: AtomicBool,
     /// Whether the peer has sent a forwarder's probe, so that its requests are those of others.
     pub has_forwarder_probe: AtomicBool,
     /// The credentials of the WebSocket handshake, which apply to every message.
@@ -180,6 +183,7 @@ impl RpcPortConnections {
             input_closed_at: SetOnce::new(),
             peer_ip: OnceLock::new(),
             is_trusted_forwarder: AtomicBool::new(false),
+            is_own_or_admitted: AtomicBool::new(false),
             has_forwarder_probe: AtomicBool::new(false),
             handshake_credentials: OnceLock::new(),
             is_resumable: AtomicBool::new(false),

@@ -5,6 +5,7 @@ mod engine_auth;
 mod http_middleware;
 mod listener;
 mod min_block_headers;
+mod probe_disclosure;
 mod proxied_requests;
 mod request_target;
 mod tokio_runtime_selection;

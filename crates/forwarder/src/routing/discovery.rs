@@ -113,6 +113,13 @@ impl ForwarderRouting {
             return;
         }
         let Some(profile) = reporter.profile() else { return };
+        if profile.withholds_addresses {
+            if !std::mem::replace(&mut self.has_reported_withholding, true) {
+                self.events.push(RoutingEvent::AddressesWithheld(reporter.address.clone()));
+            }
+            return;
+        }
+
         let listed = profile.replicating_members.clone();
         let is_complete = reporter.probe.as_ref().is_some_and(|probe| probe.is_leader);
         let given_numbers: Vec<_> =

@@ -407,6 +407,18 @@ fn discovered_member_needs_the_identity_and_the_access_rules_of_the_given_ones()
 }
 
 #[test]
+fn member_that_withholds_the_addresses_is_used_and_reported_once() {
+    let mut routing = started(&config(1));
+    routing.events.clear();
+    for _ in 0..2 {
+        let probe = with_profile(0, |it| it.withholds_addresses = true);
+        routing.record_probe(0, probe, Instant::now());
+    }
+    assert_eq!(routing.events, [RoutingEvent::AddressesWithheld("node1:1".into())]);
+    assert_eq!(shares(&routing, 30), [30]);
+}
+
+#[test]
 fn members_are_discovered_only_on_request_and_forgotten_when_they_leave() {
     for discovers in [false, true] {
         let mut routing = started(&RpcForwarderConfig { discovers, ..config(1) });

@@ -29,6 +29,7 @@ use blockraft_replica::forecast_block_attributes;
 use blockraft_storage::StorageError;
 use blockraft_upstream::ForkBackend;
 use std::{
+    net::IpAddr,
     sync::Arc,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::Duration,
@@ -230,6 +231,13 @@ impl RpcBackend for NodeRpcBackend {
             }
         }
         members
+    }
+
+    fn is_member_machine(&self, address: IpAddr) -> bool {
+        let status = self.peers.raft.status();
+        let status = status.borrow();
+        let transport = &self.peers.transport;
+        status.members.iter().any(|member| transport.last_inbound_ip(member.id) == Some(address))
     }
 
     fn visible_position(&self) -> Option<VisibleLogPosition> {

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
@@ -226,6 +226,12 @@ impl PeerTransport {
         is_relevant: impl Fn(NodeId) -> bool,
     ) -> Option<Duration> {
         self.inner.inbound_peers.time_since_connection(is_relevant)
+    }
+
+    /// Returns the IP address from which a member has last connected.
+    pub fn last_inbound_ip(&self, member: NodeId) -> Option<IpAddr> {
+        let ip = self.inner.inbound_peers.last_ip(node_number_from_raft_id(member))?;
+        Some(ip.to_canonical())
     }
 
     /// Subscribes to the ids of members whose inbound control connection closes.

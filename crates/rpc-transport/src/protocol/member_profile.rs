@@ -28,6 +28,9 @@ pub struct MemberProfile {
     pub lacks_states_below: u64,
     /// The node numbers and RPC addresses of the members that a forwarder may discover.
     pub replicating_members: Vec<(u64, String)>,
+    /// Whether [`Self::replicating_members`] is empty because the member does not know the peer.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub withholds_addresses: bool,
     /// Whether a leader has contradicted the member's log, so that it serves no position.
     #[serde(default)]
     pub is_quarantined: bool,

@@ -188,7 +188,8 @@ impl AccessControl {
     }
 
     /// Returns whether an address belongs to this machine or to the operators' networks.
-    fn is_operator_address(&self, address: IpAddr) -> bool {
+    /// Returns whether an address is this machine's, or in `--operator-networks`.
+    pub(crate) fn is_operator_address(&self, address: IpAddr) -> bool {
         address.is_loopback()
             || address == self.listen_ip
             || self.operator_networks.iter().any(|network| network.contains(address))

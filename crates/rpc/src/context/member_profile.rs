@@ -5,8 +5,8 @@ use blockraft_rpc_transport::protocol::{
     HistoryRetention, MemberExposure, MemberProfile, SettingHashes,
 };
 
-/// Returns this member's current profile.
-pub(crate) fn member_profile(api: &RpcApi) -> MemberProfile {
+/// Returns this member's current profile, with or without the members' addresses.
+pub(crate) fn member_profile(api: &RpcApi, shows_addresses: bool) -> MemberProfile {
     let store = &api.store;
     let key_label = api.key_exchange.as_ref().map(KeyLabelExchange::label);
     let keys = [(MemberProfile::KEYS_SETTING, format!("{key_label:?}"))];
@@ -25,7 +25,8 @@ pub(crate) fn member_profile(api: &RpcApi) -> MemberProfile {
         if first_stored > first_retained + 1 { first_stored } else { 0 }
     };
     let first_block = store.first_available_block().unwrap_or(u64::MAX);
-    let mut replicating_members = api.backend.replicating_members();
+    let mut replicating_members =
+        if shows_addresses { api.backend.replicating_members() } else { Vec::new() };
     // No other address can be dialled, or be sent in a header.
     replicating_members.retain(|(_, address)| address.bytes().all(|it| it.is_ascii_graphic()));
 
@@ -38,6 +39,7 @@ pub(crate) fn member_profile(api: &RpcApi) -> MemberProfile {
         lacks_blocks_below: gap_end(first_block, store.retained_block_count()),
         lacks_states_below: gap_end(store.oldest_state_block(), store.state_retention_blocks()),
         replicating_members,
+        withholds_addresses: !shows_addresses,
         is_quarantined: api.backend.is_quarantined(),
         retention: HistoryRetention {
             block_count: store.retained_block_count(),

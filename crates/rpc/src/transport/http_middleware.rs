@@ -1,6 +1,7 @@
 //! HTTP below JSON-RPC: access checks, probes, and the headers that say which state a response
 //! comes from.
 
+use super::probe_disclosure::ProbeDisclosure;
 use crate::{
     context::{
         RpcApi,
@@ -14,7 +15,7 @@ use crate::{
 use blockraft_api::ProcessClockTime;
 use blockraft_rpc_transport::{
     connection_draining::DrainState,
-    connections::ClientCredentials,
+    connections::{ClientConnection, ClientCredentials},
     http_response::{HttpResponse, new_http_response},
     protocol::{
         CLOCK_HEADER, ClockReport, DEADLINE_EXTENSION_HEADER, FORWARDER_STATUS_PATH,
@@ -27,7 +28,7 @@ use http::{
     header::{ACCESS_CONTROL_ALLOW_ORIGIN, HOST, ORIGIN, VARY},
 };
 use soketto::handshake::http::is_upgrade_request;
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -87,6 +88,7 @@ impl HttpAccessMiddleware {
     pub(crate) fn serve_probe_or_metrics<B>(
         &self,
         request: &http::Request<B>,
+        connection: &ClientConnection,
         may_inspect: bool,
     ) -> Option<HttpResponse> {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
@@ -107,11 +109,11 @@ impl HttpAccessMiddleware {
                     if health.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
                 let body = serde_json::to_string(&health).expect("plain fields serialise");
                 let mut response = new_http_response(status, "application/json", body);
-                self.serve_forwarder_probe(request.headers(), response.headers_mut());
-                // This header has the members' addresses. Only a forwarder asks for the profile.
-                if !may_inspect && !request.headers().contains_key(PROFILE_HEADER) {
-                    response.headers_mut().remove(MEMBERSHIP_HEADER);
-                }
+                let disclosure =
+                    ProbeDisclosure::for_request(request.headers(), may_inspect, || {
+                        self.is_known_peer(connection)
+                    });
+                self.serve_forwarder_probe(request.headers(), disclosure, response.headers_mut());
                 Some(response)
             }
             // The live page requests this wherever it is served.
@@ -130,14 +132,28 @@ impl HttpAccessMiddleware {
         }
     }
 
+    /// Returns whether a connection's peer may learn the members' addresses.
+    fn is_known_peer(&self, connection: &ClientConnection) -> bool {
+        connection.is_own_or_admitted.load(Relaxed)
+            || connection.peer_ip.get().is_some_and(|peer| {
+                self.api.access.is_operator_address(*peer)
+                    || self.api.backend.is_member_machine(*peer)
+            })
+    }
+
     /// Handles the headers of a `/readyz` probe that only the forwarder uses.
-    fn serve_forwarder_probe(&self, request: &HeaderMap, response: &mut HeaderMap) {
+    fn serve_forwarder_probe(
+        &self,
+        request: &HeaderMap,
+        disclosure: ProbeDisclosure,
+        response: &mut HeaderMap,
+    ) {
         if let Some(extension) = from_json_header(request, DEADLINE_EXTENSION_HEADER) {
             self.deadlines.extend(&extension);
         }
         response.insert(REQUEST_LIMIT_HEADER, self.api.rules.request_bytes_max.into());
         let members = self.api.backend.raft_members();
-        if !members.is_empty() {
+        if disclosure != ProbeDisclosure::Readiness && !members.is_empty() {
             let cluster_id = self.api.store.identity().cluster_id;
             response.insert(MEMBERSHIP_HEADER, membership_header(cluster_id, &members));
             response.insert(ORIGIN_HEADER, to_json_header(&self.api.backend.cluster_origin()));
@@ -147,8 +163,9 @@ impl HttpAccessMiddleware {
 
         if let Some(position) = self.api.backend.visible_position() {
             response.insert(POSITION_HEADER, to_json_header(&position));
-            if request.contains_key(PROFILE_HEADER) {
-                response.insert(PROFILE_HEADER, to_json_header(&member_profile(&self.api)));
+            if disclosure != ProbeDisclosure::Readiness && request.contains_key(PROFILE_HEADER) {
+                let profile = member_profile(&self.api, disclosure == ProbeDisclosure::Addresses);
+                response.insert(PROFILE_HEADER, to_json_header(&profile));
             }
         }
     }

@@ -204,10 +204,13 @@ impl RpcPort {
         connection: &ClientConnection,
     ) -> Option<MaybeTlsSocket> {
         let Some(admission) = &self.forwarder_admission else {
+            let is_own = socket.peer_addr().ok()?.ip() == socket.local_addr().ok()?.ip();
+            connection.is_own_or_admitted.store(is_own, Relaxed);
             return accept_optional_tls(self.tls.as_deref(), socket).await;
         };
         let admitted = admission.admit(socket, self.timeouts.idle);
         let socket = self.shutdown.requests.run_until_cancelled(admitted).await??;
+        connection.is_own_or_admitted.store(true, Relaxed);
         connection.is_trusted_forwarder.store(matches!(socket, MaybeTlsSocket::Right(_)), Relaxed);
         Some(socket)
     }
@@ -237,7 +240,7 @@ impl RpcPort {
         let refused =
             self.engine_auth.as_ref().and_then(|auth| auth.refuse_if_unauthorized(&request));
         let non_rpc_response = refused
-            .or_else(|| self.serve_page(&request, &target, &credentials, &decision))
+            .or_else(|| self.serve_page(&request, connection, &target, &credentials, &decision))
             .or_else(|| self.filter.refuse_if_forbidden(&request, key_decides));
         let response = if let Some(non_rpc_response) = non_rpc_response {
             non_rpc_response
@@ -265,6 +268,7 @@ impl RpcPort {
     fn serve_page(
         &self,
         request: &HttpRequest,
+        connection: &ClientConnection,
         target: &RequestTarget,
         credentials: &ClientCredentials,
         decision: &AccessDecision,
@@ -304,9 +308,9 @@ impl RpcPort {
         let closing = &self.shutdown.websockets;
         let is_live_page = page != Page::Root || wants_live_page();
         let live_page = is_live_page.then(|| self.filter.serve_ui(request, credentials, closing));
-        live_page
-            .flatten()
-            .or_else(|| self.filter.serve_probe_or_metrics(request, may_inspect || is_scrape))
+        live_page.flatten().or_else(|| {
+            self.filter.serve_probe_or_metrics(request, connection, may_inspect || is_scrape)
+        })
     }
 
     /// Returns the CORS rules for a browser's request. A page may read its key's responses and its

@@ -1,6 +1,6 @@
 //! The groups of clients without a key, for each command.
 
-use super::harness::{OTHER_MACHINE, call, key_command, send, served_groups};
+use super::harness::{OTHER_MACHINE, Response, call, key_command, send, served_groups};
 use crate::cluster::harness::{Devnet, blockraft_command, reserve_ports};
 use blockraft_test_support::{NodeProcess, http_get};
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
@@ -149,4 +149,21 @@ fn shared_chain_gets_one_generated_key_in_a_private_file() {
         key_command(&dir.path().join("chain"), "list").unwrap()["keys"],
         serde_json::json!([])
     );
+}
+
+#[test]
+fn forwarders_header_shows_a_client_nothing_of_the_members() {
+    let dir = tempfile::tempdir().unwrap();
+    let genesis = include_str!("../../../../../genesis/devnet-3.json");
+    fs::write(dir.path().join("genesis.json"), genesis).unwrap();
+    let (_process, url) = start(dir.path(), NODE);
+
+    for (sender, is_shown) in [("", true), (OTHER_MACHINE, false), (FOREIGN_PAGE, false)] {
+        let headers = format!("x-blockraft-profile: 1\r\n{sender}");
+        let Response { status, head, .. } = send("GET", &format!("{url}/readyz"), &headers, "");
+        assert_eq!(status, 200);
+        for part in ["x-blockraft-membership", "x-blockraft-profile", "127.0.0.1"] {
+            assert_eq!(head.contains(part), is_shown, "{sender}: {part} in {head}");
+        }
+    }
 }
