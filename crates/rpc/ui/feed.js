@@ -282,7 +282,7 @@ export class Feed {
       if (response.status === 401) throw new Error(key ? "The test key is wrong." : UNKNOWN_KEY);
       const { result, error } = await response.json().catch(() => ({ error: { message: `The node responds with status ${response.status}.` } }));
       if (!error) return result;
-      const group = /key that allows `(\w+)`/.exec(error.message)?.[1];
+      const group = error.data?.group;
       if (group) throw Object.assign(new Error(needsGroup(group)), { isRefusal: true });
       if (error.code === METHOD_NOT_FOUND) Object.assign(error, { message: `This node does not serve ${method}.`, isRefusal: true });
       if (response.status !== 429 || attempt === RATE_RETRY_COUNT_MAX) throw Object.assign(new Error(error.message), error);

@@ -68,7 +68,8 @@ fn group_refusal(
 ) -> Option<RpcError> {
     let error = match required_access(call, routes)? {
         RequiredAccess::Group(group) if !grant.allows(group) => {
-            group_error(call.method_name(), group, grant)
+            let data = serde_json::json!({ "group": group.name() });
+            group_error(call.method_name(), group, grant).with_data(&data)
         }
         RequiredAccess::AdminKey if !grant.is_admin => {
             RpcError::new(UNAUTHORIZED_CODE, "Unauthorized")

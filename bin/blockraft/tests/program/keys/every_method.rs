@@ -90,6 +90,11 @@ async fn assert_only_group_is_served(url: &str, allowed: AccessGroup) {
             RequiredAccess::Group(group) => format!("needs a key that allows `{}`", group.name()),
             RequiredAccess::AdminKey | RequiredAccess::EngineToken => "Unauthorized".to_owned(),
         };
+        if let RequiredAccess::Group(group) = access
+            && group != allowed
+        {
+            assert_eq!(batched[index]["error"]["data"], json!({ "group": group.name() }), "{name}");
+        }
         for response in responses {
             let is_refused = access != RequiredAccess::Group(allowed);
             assert_eq!(response.contains(&refusal), is_refused, "{allowed:?} {name}: {response}");
