@@ -35,6 +35,7 @@ mod keys;
 mod list_items;
 mod node;
 pub mod production_genesis;
+mod published_accounts;
 mod resources;
 mod restore_target;
 mod shared_node_args;

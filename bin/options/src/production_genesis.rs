@@ -1,16 +1,11 @@
 //! Decides whether a genesis may found a chain for production.
 
-use crate::accounts::{DEV_DERIVATION_PATH, DEV_MNEMONIC, DevAccount, derive_accounts};
-use alloy_primitives::{Address, keccak256};
+use crate::published_accounts::published_addresses;
+use alloy_primitives::Address;
 use anyhow::{bail, ensure};
 use blockraft_genesis::{ClusterGenesis, GenesisEntry};
 use blockraft_primitives::Allowlist;
-use std::{cell::LazyCell, collections::BTreeSet};
-
-/// The number of accounts of [`DEV_MNEMONIC`] that are checked. Tools fund the first 10 or 20.
-const CHECKED_MNEMONIC_ACCOUNT_COUNT: u32 = 1000;
-/// The number of further accounts in `genesis/stress-10k.json`.
-const STRESS_ACCOUNT_COUNT: u64 = 10_000;
+use std::cell::LazyCell;
 
 /// Fails if every client could change the chain's accounts, or use one that has ether or a
 /// privilege. The genesis must have its accounts. `opt_out` is the option that the refusal names.
@@ -53,14 +48,4 @@ fn find_published_account(
         options.senders.iter().chain(&options.deployers).flat_map(Allowlist::to_sorted_vec);
     let allowed = listed.find(|address| published.contains(address));
     Ok(allowed.map(|address| (address, "has an allowlist with")))
-}
-
-fn published_addresses() -> anyhow::Result<BTreeSet<Address>> {
-    let mut accounts =
-        derive_accounts(DEV_MNEMONIC, DEV_DERIVATION_PATH, CHECKED_MNEMONIC_ACCOUNT_COUNT)?;
-    for index in 0..STRESS_ACCOUNT_COUNT {
-        let seed = [b"blockraft stress".as_slice(), &index.to_be_bytes()].concat();
-        accounts.push(DevAccount::from_key(keccak256(seed))?);
-    }
-    Ok(accounts.iter().map(|account| account.address).collect())
 }

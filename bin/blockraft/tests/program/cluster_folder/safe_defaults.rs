@@ -12,6 +12,7 @@ use std::{
 #[test]
 fn development_genesis_founds_a_cluster_only_with_the_flag() {
     let derived = address!("0x8626f6940E2eb28930eFb4CeF49B2d1F2C9C1199");
+    let besu = address!("0xfe3b557e8fb62b89f4916b721be55ceb828dbd73");
     let seed = [b"blockraft stress".as_slice(), &9999_u64.to_be_bytes()].concat();
     let stress = PrivateKeySigner::from_bytes(&keccak256(seed)).unwrap().address();
     let balance = json!({ "balance": "0x1" });
@@ -20,6 +21,7 @@ fn development_genesis_founds_a_cluster_only_with_the_flag() {
         ("/config/blockraft", "feeRecipient".to_owned(), json!(derived), "pays fees to"),
         ("/config/blockraft", "senders".to_owned(), json!([derived]), "has an allowlist with"),
         ("/alloc", derived.to_string(), balance.clone(), "the genesis funds"),
+        ("/alloc", besu.to_string(), balance.clone(), "the genesis funds"),
         ("/alloc", stress.to_string(), balance, "the genesis funds"),
     ] {
         let place = Workplace::new();
