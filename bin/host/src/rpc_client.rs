@@ -3,7 +3,7 @@
 use crate::text_file;
 use anyhow::{Context, anyhow, ensure};
 use blockraft_api::{BlockraftApiClient, NodeStatus};
-use blockraft_dialler::tls;
+use blockraft_dialler::{connect_to_host, tls};
 use blockraft_primitives::NodeId;
 use blockraft_upstream::EndpointUrl;
 use jsonrpsee::{
@@ -17,7 +17,6 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{collections::BTreeSet, io, net::IpAddr, path::Path, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
     time::timeout,
 };
 use tokio_rustls::rustls::{
@@ -157,7 +156,7 @@ impl RpcEndpoint {
         let address = self.host_and_port();
         let request =
             format!("GET {}/livez HTTP/1.0\r\nHost: {address}\r\n\r\n", self.path_prefix());
-        let mut stream = TcpStream::connect(&address).await?;
+        let mut stream = connect_to_host(&address).await?;
         stream.write_all(request.as_bytes()).await?;
         Ok(stream.read_u8().await.is_ok_and(|byte| byte == TLS_ALERT_RECORD_TYPE))
     }

@@ -17,6 +17,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
+    net::{TcpStream, lookup_host},
     sync::watch,
     time::{Instant, sleep, timeout},
 };
@@ -231,6 +232,17 @@ impl DnsCacheEntry {
                 format!("{lookup}; at its last known address: {error}"),
             ),
         }
+    }
+}
+
+/// Looks up `HOST:PORT`, and connects to the first of its addresses that responds. Unlike
+/// [`TcpStream::connect`], it does not wait for an address whose packets are dropped.
+pub async fn connect_to_host(address: &str) -> io::Result<TcpStream> {
+    let candidates = lookup_host(address).await?.collect();
+    match dial_first_reachable(candidates, TcpStream::connect).await {
+        Ok((_, stream)) => Ok(stream),
+        Err(Some(error)) => Err(error),
+        Err(None) => Err(io::Error::other("the name resolves to no address")),
     }
 }
 

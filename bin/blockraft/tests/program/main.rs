@@ -8,6 +8,7 @@ mod cluster;
 mod cluster_folder;
 mod conformance;
 mod db_commands;
+mod dropped_addresses;
 mod fork;
 mod hardforks;
 mod import;

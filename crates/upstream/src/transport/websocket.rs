@@ -2,7 +2,7 @@
 
 use super::{REDIRECT_COUNT_MAX, UpstreamTransportError};
 use crate::{UpstreamCall, UpstreamRpcError};
-use blockraft_dialler::tls::public_client_config;
+use blockraft_dialler::{connect_to_host, tls::public_client_config};
 use blockraft_primitives::limits::UPSTREAM_RESPONSE_BYTES_MAX;
 use futures::{
     future::ready,
@@ -15,21 +15,30 @@ use jsonrpsee::{
         client::{ClientT, ReceivedMessage, Subscription, SubscriptionClientT, TransportReceiverT},
         traits::ToRpcParams,
     },
-    ws_client::{CustomCertStore, WsClient, WsClientBuilder},
+    ws_client::{WsClient, WsClientBuilder},
 };
-use jsonrpsee_client_transport::ws::WsTransportClientBuilder;
+use jsonrpsee_client_transport::ws::{WsHandshakeError, WsTransportClientBuilder};
 use serde_json::{Value, value::RawValue};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::sync::Mutex;
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    sync::Mutex,
+};
+use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
 use url::Url;
 
 pub(crate) struct WebSocketTransport {
     url: Url,
     headers: HeaderMap,
-    tls: CustomCertStore,
+    tls: TlsConnector,
     timeout: Duration,
     client: Mutex<Option<Arc<WsClient>>>,
 }
+
+/// A connection with or without TLS.
+trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for S {}
 
 impl ToRpcParams for &UpstreamCall {
     fn to_rpc_params(self) -> Result<Option<Box<RawValue>>, serde_json::Error> {
@@ -39,7 +48,8 @@ impl ToRpcParams for &UpstreamCall {
 
 impl WebSocketTransport {
     pub(crate) fn new(url: Url, headers: HeaderMap, timeout: Duration) -> Self {
-        Self { tls: public_client_config(), url, headers, timeout, client: Mutex::default() }
+        let tls = TlsConnector::from(Arc::new(public_client_config()));
+        Self { tls, url, headers, timeout, client: Mutex::default() }
     }
 
     /// Makes one JSON-RPC call over the WebSocket, and returns the server's result or error.
@@ -82,20 +92,57 @@ impl WebSocketTransport {
         if let Some(client) = current.clone().filter(|client| client.is_connected()) {
             return Ok(client);
         }
-        // jsonrpsee would send the headers to any host that a redirect names. Its count includes
-        // the first connection.
-        let connections = if self.headers.is_empty() { 1 + REDIRECT_COUNT_MAX } else { 1 };
-        let transport = WsTransportClientBuilder::default()
-            .set_headers(self.headers.clone())
-            .with_custom_cert_store(self.tls.clone())
-            .max_response_size(UPSTREAM_RESPONSE_BYTES_MAX as u32)
-            .max_redirections(connections)
-            .build(self.url.clone());
-        let (sender, receiver) =
-            transport.await.map_err(|error| UpstreamTransportError::from_root_cause(&error))?;
-        let builder = WsClientBuilder::default().request_timeout(self.timeout);
-        let client = builder.build_with_transport(sender, LenientWebSocketReceiver(receiver));
+        let client = self.connect().await?;
         Ok(current.insert(Arc::new(client)).clone())
+    }
+
+    /// Opens a WebSocket, and follows redirects unless they would receive the configured headers.
+    async fn connect(&self) -> Result<WsClient, UpstreamTransportError> {
+        let mut url = self.url.clone();
+        for _ in 0..=REDIRECT_COUNT_MAX {
+            let stream = self.dial(&url).await;
+            let stream = stream.map_err(|error| UpstreamTransportError::from_root_cause(&error))?;
+            let handshake = WsTransportClientBuilder::default()
+                .set_headers(self.headers.clone())
+                .max_response_size(UPSTREAM_RESPONSE_BYTES_MAX as u32)
+                .build_with_stream(url.clone(), stream);
+
+            match handshake.await {
+                Ok((sender, receiver)) => {
+                    let builder = WsClientBuilder::default().request_timeout(self.timeout);
+                    let receiver = LenientWebSocketReceiver(receiver);
+                    return Ok(builder.build_with_transport(sender, receiver));
+                }
+                Err(WsHandshakeError::Redirected { location, .. }) if self.headers.is_empty() => {
+                    let target = url.join(&location);
+                    url =
+                        target.map_err(|error| UpstreamTransportError::from_root_cause(&error))?;
+                }
+                Err(WsHandshakeError::Redirected { .. }) => {
+                    let reason = "a WebSocket with credentials or headers follows no redirect: \
+                                  give the final URL";
+                    return Err(UpstreamTransportError::Connection(reason.to_owned()));
+                }
+                Err(error) => return Err(UpstreamTransportError::from_root_cause(&error)),
+            }
+        }
+        Err(UpstreamTransportError::Connection(format!(
+            "more than {REDIRECT_COUNT_MAX} redirects: check the URL"
+        )))
+    }
+
+    /// Connects to the host of a URL. jsonrpsee would wait for each of its addresses in turn.
+    async fn dial(&self, url: &Url) -> io::Result<Box<dyn ByteStream>> {
+        let host_and_port = url.host_str().zip(url.port_or_known_default());
+        let (host, port) = host_and_port.ok_or_else(|| io::Error::other("the URL has no host"))?;
+        let socket = connect_to_host(&format!("{host}:{port}")).await?;
+        socket.set_nodelay(true)?;
+        if url.scheme() != "wss" {
+            return Ok(Box::new(socket));
+        }
+
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
+        Ok(Box::new(self.tls.connect(name.map_err(io::Error::other)?, socket).await?))
     }
 }
 
