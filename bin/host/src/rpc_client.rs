@@ -238,6 +238,11 @@ pub fn explain_request_error(error: impl Into<anyhow::Error>, url: &str) -> anyh
     }
 }
 
+/// Returns whether the node does not serve a method, or not to this client.
+pub fn is_refused_method(error: &ClientError) -> bool {
+    matches!(error, ClientError::Call(refusal) if refusal.code() == METHOD_NOT_FOUND_CODE)
+}
+
 /// Explains an HTTP status with which a node refuses a client. jsonrpsee drops the response's text.
 fn refusal_advice(error: &ClientError) -> Option<&'static str> {
     let ClientError::Transport(cause) = error else { return None };

@@ -5,3 +5,4 @@ mod every_method;
 pub(crate) mod harness;
 mod key_lifecycle;
 mod limits;
+mod tx_command;

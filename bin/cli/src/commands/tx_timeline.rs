@@ -1,25 +1,28 @@
 //! `blockraft tx`: the result of one transaction, and its path through the cluster, merged from the
 //! timelines of all members.
 
+mod tx_search;
+mod tx_times;
 mod waiting_transactions;
 
 use crate::commands::tx_result::TxResultReport;
-use alloy_primitives::{Address, B256, U64};
-use anyhow::{Context, bail};
+use alloy_primitives::{B256, U64};
+use anyhow::bail;
 use blockraft_api::{
     BlockraftApiClient, TxLocalExecutionReason, TxQueuedReason, TxStatus, TxTimeline,
 };
 use blockraft_host::{
-    rpc_client::{RpcEndpoint, explain_request_error, redact_url},
+    rpc_client::{RpcEndpoint, explain_request_error, is_refused_method, redact_url},
     runtimes::create_runtime,
 };
 use blockraft_options::transactions::{TxLookupArgs, TxLookupTarget};
 use blockraft_primitives::{NodeId, limits::TX_TIMELINE_BLOCK_COUNT_MAX};
 use blockraft_terminal::terminal_output::OutputFormat;
-use jsonrpsee::{core::client::ClientT, http_client::HttpClient};
 use serde::Serialize;
 use std::{process::ExitCode, time::Duration};
 use tokio::time::Instant;
+use tx_search::{VisibleTxStatus, find_in_pool, select_tx_of_sender};
+use tx_times::TxTimes;
 use waiting_transactions::WaitingTransactions;
 
 /// How long a node may take to respond.
@@ -36,7 +39,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 struct TxLifecycleReport {
     transaction_hash: B256,
     #[serde(flatten)]
-    status: TxStatus,
+    status: VisibleTxStatus,
+    #[serde(flatten)]
+    times: TxTimes,
     #[serde(flatten)]
     result: TxResultReport,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -80,61 +85,62 @@ async fn fetch_tx_lifecycle(args: &TxLookupArgs) -> anyhow::Result<TxLifecycleRe
         TxLookupTarget::Sender(sender) => select_tx_of_sender(&client, sender).await?,
     };
     let deadline = Instant::now() + INCLUSION_TIMEOUT;
-    loop {
+    let timelines = loop {
         let timelines = client.tx_timelines(hash).await.map_err(explain)?;
-        let status = client.tx_status(hash).await.map_err(explain)?;
         if timelines.len() >= member_count.max(1) || Instant::now() >= deadline {
-            if status == TxStatus::Unknown && timelines.is_empty() {
-                bail!(
-                    "{} does not know the transaction {hash}: check the hash and --rpc",
-                    redact_url(&args.rpc)
-                );
-            }
-            let result = TxResultReport::fetch(&client, hash).await;
-            let waiting = match (args.target, status) {
-                (TxLookupTarget::Sender(sender), _) => {
-                    WaitingTransactions::of_sender(&client, sender).await?
-                }
-                (_, TxStatus::Pending | TxStatus::Queued { .. }) => {
-                    WaitingTransactions::with_transaction(&client, hash).await?
-                }
-                _ => None,
-            };
-            return Ok(TxLifecycleReport {
-                result,
-                waiting,
-                ..TxLifecycleReport::new(hash, status, &timelines, member_count)
-            });
+            break timelines;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Returns the hash of a sender's first transaction behind a missing nonce, or else of its latest
-/// in a block, or else of its first in the pool.
-async fn select_tx_of_sender(client: &HttpClient, sender: Address) -> anyhow::Result<B256> {
-    let waiting = WaitingTransactions::of_sender(client, sender).await?;
-    if let Some(hash) = waiting.as_ref().and_then(WaitingTransactions::first_behind_gap) {
-        return Ok(hash);
-    }
-
-    let count: U64 = client.request("eth_getTransactionCount", (sender, "latest")).await?;
-    let hash: Option<B256> = match count.to::<u64>().checked_sub(1) {
-        Some(nonce) => {
-            client.request("ots_getTransactionBySenderAndNonce", (sender, nonce)).await?
-        }
-        None => None,
     };
-    hash.or_else(|| waiting?.first()).with_context(|| {
-        format!(
-            "no block has a transaction from {sender}, and the node shows none in its pool: send \
-             one, or specify a transaction hash"
-        )
-    })
+
+    let url = redact_url(&args.rpc);
+    let mut sender = match args.target {
+        TxLookupTarget::Hash(_) => None,
+        TxLookupTarget::Sender(sender) => Some(sender),
+    };
+    let status = match client.tx_status(hash).await {
+        Ok(TxStatus::Unknown) if timelines.is_empty() => {
+            bail!("{url} does not know the transaction {hash}: check the hash and --rpc")
+        }
+        Ok(status) => VisibleTxStatus::Known(status),
+        Err(error) if !is_refused_method(&error) => return Err(explain(error)),
+        // A timeline names the block.
+        Err(_) if !timelines.is_empty() => VisibleTxStatus::Known(TxStatus::Unknown),
+        Err(_) => {
+            let Some((status, from)) = find_in_pool(&client, hash).await else {
+                bail!(
+                    "{url} shows {hash} neither in its pool nor in a recent block, and searching \
+                     all blocks needs a key that allows `read`: append one to --rpc, or run this \
+                     command on a member's machine"
+                );
+            };
+            sender = Some(from);
+            status
+        }
+    };
+
+    let mut report = TxLifecycleReport::new(hash, status, &timelines, member_count);
+    report.result = TxResultReport::fetch(&client, hash).await;
+    report.waiting = match (sender, status) {
+        (Some(sender), _) => WaitingTransactions::of_sender(&client, sender).await?,
+        (None, VisibleTxStatus::Known(TxStatus::Pending | TxStatus::Queued { .. })) => {
+            WaitingTransactions::with_transaction(&client, hash).await?
+        }
+        _ => None,
+    };
+    if let VisibleTxStatus::Known(TxStatus::Included { block_number }) = report.status {
+        report.times.fetch_block_time(&client, block_number).await;
+    }
+    Ok(report)
 }
 
 impl TxLifecycleReport {
-    fn new(hash: B256, status: TxStatus, timelines: &[TxTimeline], member_count: usize) -> Self {
+    fn new(
+        hash: B256,
+        status: VisibleTxStatus,
+        timelines: &[TxTimeline],
+        member_count: usize,
+    ) -> Self {
         let first = |field: fn(&TxTimeline) -> Option<u64>| timelines.iter().find_map(field);
         // A transaction may have been sent to several members; the earliest one admitted it.
         let gateways = timelines.iter().filter(|timeline| timeline.stages.received.is_some());
@@ -146,7 +152,10 @@ impl TxLifecycleReport {
         checked_by.sort_unstable();
         Self {
             transaction_hash: hash,
-            status: included.map_or(status, |block_number| TxStatus::Included { block_number }),
+            status: included.map_or(status, |block_number| {
+                VisibleTxStatus::Known(TxStatus::Included { block_number })
+            }),
+            times: TxTimes::from_timelines(gateway, timelines),
             result: TxResultReport::default(),
             waiting: None,
             gateway_id: gateway.map(|timeline| timeline.node_id),
@@ -170,8 +179,19 @@ impl TxLifecycleReport {
     }
 
     fn format_text(&self) -> String {
-        let result: String = self.result.lines().into_iter().map(|line| line + "\n").collect();
         let state = match self.status {
+            VisibleTxStatus::Queued => "is in the pool and cannot run yet".to_owned(),
+            VisibleTxStatus::Known(status) => self.format_status(status),
+        };
+        let mut lines = vec![format!("{} {state}", self.transaction_hash)];
+        lines.extend(self.times.line());
+        lines.extend(self.waiting.iter().flat_map(WaitingTransactions::lines));
+        lines.join("\n")
+    }
+
+    fn format_status(&self, status: TxStatus) -> String {
+        let result: String = self.result.lines().into_iter().map(|line| line + "\n").collect();
+        match status {
             TxStatus::Included { block_number } if self.checked_by.is_empty() => format!(
                 "is in block {block_number}\n{result}\
                  Its timeline is no longer available: members keep timelines for the last \
@@ -200,11 +220,7 @@ impl TxLifecycleReport {
             TxStatus::Replaced { by } => format!("was replaced by {by}"),
             TxStatus::Dropped { reason } => format!("was dropped from the pool: {reason:?}"),
             TxStatus::Unknown => "is not known".to_owned(),
-        };
-
-        let mut lines = vec![format!("{} {state}", self.transaction_hash)];
-        lines.extend(self.waiting.iter().flat_map(WaitingTransactions::lines));
-        lines.join("\n")
+        }
     }
 
     /// Describes how many of the followers' execution outcomes the leader reused in the block, if
@@ -287,7 +303,7 @@ mod tests {
     }
 
     fn lines(timelines: &[TxTimeline]) -> Vec<String> {
-        let status = TxStatus::Included { block_number: U64::from(7) };
+        let status = VisibleTxStatus::Known(TxStatus::Included { block_number: U64::from(7) });
         let text = TxLifecycleReport::new(B256::ZERO, status, timelines, 3).format_text();
         text.lines().skip(1).map(str::to_owned).collect()
     }
@@ -297,6 +313,7 @@ mod tests {
         let expected = [
             "gateway node 3 · sender recovered by node 3 · nonce checked by node 1 (leader) · log entry 41",
             "partition 0xe9, shard 3 · executed by node 3 · root 0x5c…5c in log entry 43, checked by 3 of 3",
+            "received at 1970-01-01T00:00:00Z",
         ];
         assert_eq!(lines(&timelines()), expected);
     }
@@ -306,7 +323,8 @@ mod tests {
         let mut all = timelines();
         (all[0].group_size, all[0].anchor_partition) = (Some(40), Some(0x31));
         (all[0].block_kept_count, all[0].block_remote_count) = (Some(310), Some(312));
-        let text = TxLifecycleReport::new(B256::ZERO, TxStatus::Unknown, &all, 3).format_text();
+        let status = VisibleTxStatus::Known(TxStatus::Unknown);
+        let text = TxLifecycleReport::new(B256::ZERO, status, &all, 3).format_text();
         assert!(text.contains("block 7 · 310 of 312 outcomes from followers kept (99 %)\n"));
         assert!(text.contains("shard 3 · in a group of 40 at partition 0x31 · executed by node 3"));
         all[0].group_size = Some(1);

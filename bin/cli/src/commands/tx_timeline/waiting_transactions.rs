@@ -1,6 +1,7 @@
 //! A sender's transactions in the pool, and the nonce for which they wait.
 
 use alloy_primitives::{Address, B256, U64};
+use blockraft_host::rpc_client::is_refused_method;
 use jsonrpsee::{core::client::ClientT, http_client::HttpClient};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -13,24 +14,25 @@ const LISTED_COUNT: usize = 10;
 #[serde(rename_all = "camelCase")]
 pub(super) struct WaitingTransactions {
     sender: Address,
-    /// The lowest unused nonce, if a transaction waits behind it.
+    /// The lowest unused nonce, if a transaction waits behind it and the client may read nonces.
     missing_nonce: Option<u64>,
     /// The hashes by nonce.
     transactions: BTreeMap<u64, B256>,
 }
 
+/// The fields of a transaction that identify it.
 #[derive(Deserialize)]
-struct PooledTransaction {
-    hash: B256,
-    from: Address,
+pub(super) struct TxSummary {
+    pub(super) hash: B256,
+    pub(super) from: Address,
     nonce: U64,
 }
 
 /// The response of `txpool_contentFrom`.
 #[derive(Default, Deserialize)]
 struct SenderContent {
-    pending: BTreeMap<String, PooledTransaction>,
-    queued: BTreeMap<String, PooledTransaction>,
+    pending: BTreeMap<String, TxSummary>,
+    queued: BTreeMap<String, TxSummary>,
 }
 
 impl WaitingTransactions {
@@ -47,8 +49,7 @@ impl WaitingTransactions {
         client: &HttpClient,
         hash: B256,
     ) -> anyhow::Result<Option<Self>> {
-        let tx: Option<PooledTransaction> =
-            client.request("eth_getTransactionByHash", (hash,)).await?;
+        let tx: Option<TxSummary> = client.request("eth_getTransactionByHash", (hash,)).await?;
         match tx {
             Some(tx) => Self::fetch(client, tx.from, Some(tx)).await,
             None => Ok(None),
@@ -58,7 +59,7 @@ impl WaitingTransactions {
     async fn fetch(
         client: &HttpClient,
         sender: Address,
-        known: Option<PooledTransaction>,
+        known: Option<TxSummary>,
     ) -> anyhow::Result<Option<Self>> {
         // The node may withhold its pool, but still reports the next nonce.
         let content: SenderContent =
@@ -68,9 +69,13 @@ impl WaitingTransactions {
             pooled.chain(known).map(|tx| (tx.nonce.to(), tx.hash)).collect();
         let Some(&highest_nonce) = transactions.keys().next_back() else { return Ok(None) };
 
-        let next_nonce: U64 =
-            client.request("eth_getTransactionCount", (sender, "pending")).await?;
-        let missing_nonce = Some(next_nonce.to::<u64>()).filter(|nonce| *nonce < highest_nonce);
+        let next_nonce: Option<U64> =
+            match client.request("eth_getTransactionCount", (sender, "pending")).await {
+                Err(error) if is_refused_method(&error) => None,
+                nonce => nonce?,
+            };
+        let missing_nonce =
+            next_nonce.map(|nonce| nonce.to::<u64>()).filter(|nonce| *nonce < highest_nonce);
         Ok(Some(Self { sender, missing_nonce, transactions }))
     }
 
