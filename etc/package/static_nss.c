@@ -6,4 +6,6 @@ __attribute__((constructor)) static void use_built_in_resolvers(void) {
     __nss_configure_lookup("hosts", "files dns");
     // The home directory is looked up when `HOME` is not set.
     __nss_configure_lookup("passwd", "files");
+    // An installation gives files to the groups of the services.
+    __nss_configure_lookup("group", "files");
 }
