@@ -137,4 +137,30 @@ wait "${running[0]}" || fail "the node did not stop cleanly"
 running=()
 chroot "$root" dpkg --remove blockraft >/dev/null 2>&1 || fail "dpkg --remove"
 [ -e "$root/var/lib/blockraft/genesis.json" ] || fail "removing the package removed the chain"
+
+echo "package-check: a purge leaves the chain, and no secret, firewall or drop-in"
+secret="secret-of-check-$$"
+# The files of `cluster apply` on a member and a balancer, and the copies that it and an operator leave.
+for file in etc/blockraft/{node.key,node.pem,ca.pem,https.pem,https.pem.key,backup.env,machine.env,firewall.nft,node.toml~,tls/privkey.pem} \
+    etc/blockraft/.installed/previous/_etc_blockraft_node.key etc/default/blockraft etc/haproxy/haproxy.cfg \
+    etc/systemd/system/{blockraft,blockraft-forward,haproxy,nftables}.service.d/blockraft.conf run/blockraft-check-1/node.key \
+    var/cache/blockraft/previous-program var/lib/blockraft-plain/members/192.0.2.1 var/lib/blockraft/{,set-aside-1/}jwtsecret; do
+    mkdir -p "$(dirname "$root/$file")"
+    echo "$secret" >"$root/$file"
+done
+echo "$secret" >>"$root/etc/blockraft/node.toml"
+sha256sum <"$root/etc/haproxy/haproxy.cfg" | cut -d' ' -f1 >"$root/etc/blockraft/.installed/_etc_haproxy_haproxy.cfg"
+echo "[Service]" >"$root/etc/systemd/system/nftables.service.d/override.conf"
+if command -v nft >/dev/null; then
+    nft 'table inet blockraft; table inet other'
+else
+    echo "SKIPPED: the check that a purge deletes the firewall needs nft" | tee -a "${BLOCKRAFT_SKIP_LOG:-/dev/null}"
+fi
+chain_files() { (cd "$root" && find etc/blockraft/genesis.json var/lib/blockraft -type f ! -name jwtsecret -exec cksum {} + | sort); }
+chain="$(chain_files)"
+chroot "$root" dpkg --purge blockraft >"$work/dpkg.log" 2>&1 || { cat "$work/dpkg.log" >&2; fail "dpkg --purge"; }
+! grep -rlD skip "$secret" "$work/upper" >&2 || fail "the purge has left these files"
+[ "$(chain_files)" = "$chain" ] || fail "the purge has changed the chain"
+[ -e "$root/etc/systemd/system/nftables.service.d/override.conf" ] || fail "the purge has deleted an operator's drop-in"
+! command -v nft >/dev/null || [ "$(nft list tables)" = "table inet other" ] || fail "these tables remain: $(nft list tables)"
 echo "package-check: passed"

@@ -101,7 +101,7 @@ if [ $system = linux ] && command -v dpkg-deb >/dev/null; then
     rm "$root/usr/share/blockraft/genesis/README.md"
     pages "$root/usr/share/doc/blockraft"
     cat LICENSE-MIT LICENSE-APACHE "$work/THIRD-PARTY-LICENSES" >"$root/usr/share/doc/blockraft/copyright"
-    install -m 755 etc/package/postinst etc/package/prerm "$root/DEBIAN/"
+    install -m 755 etc/package/postinst etc/package/prerm etc/package/postrm "$root/DEBIAN/"
     printf '/etc/blockraft/%s\n' node.toml forward.env >"$root/DEBIAN/conffiles"
     libraries=""
     if ldd "$work/blockraft" >/dev/null 2>&1 && ! ldd "$work/blockraft" | grep -q 'statically linked'; then
