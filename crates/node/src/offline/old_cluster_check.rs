@@ -4,6 +4,7 @@
 //! with it. This check tells the operator so before any change.
 
 use super::OfflineError;
+use blockraft_dialler::connect_to_host;
 use blockraft_primitives::NodeId;
 use blockraft_raft::MemberAddresses;
 use futures::future::join_all;
@@ -11,7 +12,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
-use tokio::{net::TcpStream, runtime, time::timeout};
+use tokio::{runtime, time::timeout};
 
 /// The time within which an old member must accept a connection to count as running.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,7 +51,7 @@ fn listening_addresses(addresses: &BTreeSet<String>) -> Vec<String> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("a runtime on this thread needs only a poller");
     let attempts = addresses.iter().map(async |address| {
-        timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.ok()?.ok()?;
+        timeout(CONNECT_TIMEOUT, connect_to_host(address)).await.ok()?.ok()?;
         Some(address.clone())
     });
     let running = runtime.block_on(join_all(attempts));
