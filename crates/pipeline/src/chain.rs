@@ -213,7 +213,7 @@ impl ReplicatedChain {
         let edits = self
             .store
             .development_state()
-            .account_edits_at_block(number)
+            .account_edits_at_block(number)?
             .map(|edits| edits.merged_diff());
         let edited = edits.map(|edits| edits.merged_with_later(changes));
         let root = self.trie.simulated_state_root(

@@ -8,12 +8,14 @@
 //! was the head. It also becomes the first part of the next block's diff, so that state roots stay
 //! correct.
 
+mod edits_by_block;
 mod load_lease;
 mod loaded_blocks;
 mod mining_time_controls;
 mod state_edits;
 mod state_load;
 mod stored_form;
+mod stored_parts;
 
 pub use load_lease::{LoadId, LoadLease};
 pub use loaded_blocks::{LoadedAccountsLocation, LoadedBlockRange, LoadedBlockRanges};
@@ -24,6 +26,7 @@ pub use mining_time_controls::{
 pub use state_edits::{DevChainStateEdits, undo_empty_account_clearing};
 pub use state_load::LoadedBlock;
 pub use stored_form::{DevelopmentStatePart, DevelopmentStateRecord};
+pub use stored_parts::{DevelopmentPartSource, StoredAccountEdits};
 
 use crate::{
     Account, AccountChange, AccountDiff, ChainRules, ClusterOptions, SlotChange, StateDiff,
@@ -31,12 +34,13 @@ use crate::{
 };
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
+use edits_by_block::StateEditsByBlock;
 use serde::{Deserialize, Serialize};
-use state_edits::StateEditsByBlock;
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     sync::Arc,
 };
+use stored_parts::{EditsHandle, PoolHandle};
 
 /// A Raft log entry that carries the command of a development RPC method, such as `evm_mine`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -305,11 +309,23 @@ pub struct DevelopmentSnapshot {
     /// The number and hash of the head block when the snapshot was taken.
     pub head_block: (u64, B256),
     /// The transactions that were in the pool when the snapshot was taken.
-    pub pool_transactions: Vec<Transaction>,
-    edits: Option<DevChainStateEdits>,
+    pool: PoolHandle,
+    edits: Option<EditsHandle>,
     controls: DevelopmentControls,
     /// The chain's clock when the snapshot was taken, as Unix time in milliseconds.
     time_ms: i64,
+}
+
+impl DevelopmentSnapshot {
+    /// Returns the transactions that were in the pool. It may read them from the database.
+    pub fn pool_transactions(&self) -> Result<Vec<Transaction>, StateReadError> {
+        self.pool.load()
+    }
+
+    /// Returns whether the pool was empty.
+    pub fn has_empty_pool(&self) -> bool {
+        self.pool.is_empty()
+    }
 }
 
 /// The mining and impersonation settings and the clock that a reset of a development chain
@@ -376,9 +392,25 @@ impl DevelopmentChainState {
     }
 
     /// Returns the account edits that development RPC methods have made on top of `block`, if there
-    /// are any.
-    pub fn account_edits_at_block(&self, block: u64) -> Option<&DevChainStateEdits> {
-        self.edits.get(block)
+    /// are any. Those of a block below the head may be read from the database.
+    pub fn account_edits_at_block(
+        &self,
+        block: u64,
+    ) -> Result<Option<Arc<DevChainStateEdits>>, StateReadError> {
+        self.edits.load(block)
+    }
+
+    /// Returns whether there are account edits on top of `block`, without reading them.
+    pub fn has_account_edits_at_block(&self, block: u64) -> bool {
+        self.edits.get(block).is_some()
+    }
+
+    /// Holds the edits of a block that becomes the head in memory, because most reads need them.
+    pub fn load_head_edits(&mut self, head: u64) -> Result<(), StateReadError> {
+        if let Some(edits) = self.edits.load(head)? {
+            self.edits = self.edits.with_edits(head, edits);
+        }
+        Ok(())
     }
 
     /// Returns whether the state at `block` is unknown, because its edits may have been evicted.
@@ -396,22 +428,17 @@ impl DevelopmentChainState {
     }
 
     /// Returns the development chain's state after the entry at `log_index` has edited accounts on
-    /// top of block `head`.
+    /// top of block `head`. `holds_loaded_accounts` says that they come from a saved state.
     pub fn with_account_edits(
         &self,
         last_change_log_index: u64,
         head: u64,
         diff: &StateDiff,
-    ) -> Self {
-        let mut edits = self.edits.with_diff(head, diff);
+        holds_loaded_accounts: bool,
+    ) -> Result<Self, StateReadError> {
+        let mut edits = self.edits.with_diff(head, diff, holds_loaded_accounts)?;
         edits.evict_oldest(|block| self.loaded_blocks.has_accounts_in_edits(block));
-        Self { last_change_log_index, edits, ..self.clone() }
-    }
-
-    /// Records that the edits of the head, which the last command has changed, hold accounts of a
-    /// saved state.
-    pub fn mark_head_edits_as_loaded(&mut self) {
-        self.edits.mark_latest_as_loaded();
+        Ok(Self { last_change_log_index, edits, ..self.clone() })
     }
 
     /// Returns the development chain's state with another range of blocks without states.
@@ -438,9 +465,13 @@ impl DevelopmentChainState {
     ) -> (Self, u64) {
         let snapshot = DevelopmentSnapshot {
             head_block,
-            pool_transactions,
-            edits: self.account_edits_at_block(head_block.0).cloned(),
-            controls: self.controls.clone(),
+            pool: PoolHandle::in_memory(Arc::new(pool_transactions)),
+            edits: self.edits.get(head_block.0).cloned(),
+            // A revert keeps the impersonated accounts, so no snapshot needs a copy of them.
+            controls: DevelopmentControls {
+                impersonated: BTreeSet::new(),
+                ..self.controls.clone()
+            },
             time_ms: self.controls.chain_time_ms(now_ms),
         };
         let id = self.next_snapshot_id;

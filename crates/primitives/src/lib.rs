@@ -72,10 +72,10 @@ pub use compact_codec::{LOG_ENTRY_VERSION_MAX, LOG_ENTRY_VERSION_MIN, LogEntryDe
 pub use development::{
     AccountEdit, DevChainStateEdits, DevCommandLogEntry, DevelopmentChainState, DevelopmentCommand,
     DevelopmentCommandOutcome, DevelopmentCommandResponse, DevelopmentControlChange,
-    DevelopmentControlError, DevelopmentControls, DevelopmentSnapshot, DevelopmentStatePart,
-    DevelopmentStateRecord, LoadId, LoadLease, LoadedAccountsLocation, LoadedBlock,
-    LoadedBlockRange, LoadedBlockRanges, NextBlockOverrides, PendingMiningRequest, StateDumpBlock,
-    account_edits_to_diff, undo_empty_account_clearing,
+    DevelopmentControlError, DevelopmentControls, DevelopmentPartSource, DevelopmentSnapshot,
+    DevelopmentStatePart, DevelopmentStateRecord, LoadId, LoadLease, LoadedAccountsLocation,
+    LoadedBlock, LoadedBlockRange, LoadedBlockRanges, NextBlockOverrides, PendingMiningRequest,
+    StateDumpBlock, StoredAccountEdits, account_edits_to_diff, undo_empty_account_clearing,
 };
 pub use engine_log_entry::{
     ExecutedPayloadLogEntry, FinalityHashes, ForkchoiceEntry, NewHeadLogEntry,

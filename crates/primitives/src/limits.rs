@@ -324,6 +324,9 @@ pub const DEVELOPMENT_SNAPSHOT_COUNT_MAX: usize = 4_096;
 /// Maximum number of blocks whose account edits by development RPC methods are retained; the states
 /// of older blocks are then not available. At the limit: evicts.
 pub const DEVELOPMENT_EDITED_BLOCK_COUNT_MAX: usize = 16_384;
+/// Maximum memory of the cached account edits of blocks below the head, in bytes; the others stay
+/// on disk. At the limit: evicts.
+pub const DEVELOPMENT_EDIT_CACHE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum number of ranges of blocks that were loaded without their states; the two oldest are
 /// merged, and the states between them are no longer served. At the limit: evicts.
 pub const DEVELOPMENT_LOADED_RANGE_COUNT_MAX: usize = 1_024;

@@ -275,7 +275,7 @@ impl<'a> BlockBuildPlan<'a> {
         if self.settings.spec().rules().keeps_empty_accounts {
             undo_empty_account_clearing(&mut executed, state)?;
         }
-        let diff = match self.overrides.account_edits() {
+        let diff = match self.overrides.account_edits()? {
             Some(edits) => edits.merged_with_later(&executed),
             None => executed,
         };
@@ -409,7 +409,7 @@ impl BlockSizeLimits {
             return true;
         }
 
-        let Some(edits) = proposal.overrides.account_edits() else { return false };
+        let Ok(Some(edits)) = proposal.overrides.account_edits() else { return false };
         bytes <= encode_state_diff(&edits).len() + self.entry_bytes_max / 8
     }
 }

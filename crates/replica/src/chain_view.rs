@@ -104,7 +104,7 @@ pub(crate) fn head_state<C: ChainView>(chain: &C) -> Result<C::State, StateReadE
         number,
         chain
             .development_state()
-            .account_edits_at_block(number)
+            .account_edits_at_block(number)?
             .map(|edits| edits.diff_index.clone()),
     )
 }

@@ -301,11 +301,10 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
         origin: EditOrigin,
     ) -> Result<LogEntryApplyStep, StateReadError> {
         let diff = account_edits_to_diff(&head_state(self.chain)?, edits)?;
-        let mut after =
-            self.state_before.with_account_edits(self.position.index, self.head.number, &diff);
-        if origin == EditOrigin::SavedState {
-            after.mark_head_edits_as_loaded();
-        }
+        let index = self.position.index;
+        let is_loaded = origin == EditOrigin::SavedState;
+        let after =
+            self.state_before.with_account_edits(index, self.head.number, &diff, is_loaded)?;
         Ok(NonBlockUpdateStep {
             pool_update: TxPoolUpdate::ApplyAccountEdits(diff),
             ..self.successful_update(after)
@@ -356,7 +355,7 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
         let index = self.position.index;
         let rules = self.chain.settings().spec().rules();
         let after = self.state_before.after_revert(index, self.now_ms, id, snapshot, rules);
-        self.unwind_to(snapshot.head_block.0, after, snapshot.pool_transactions.clone())
+        self.unwind_to(snapshot.head_block.0, after, snapshot.pool_transactions()?)
     }
 
     fn rollback(&self, depth: u64) -> Result<LogEntryApplyStep, StateReadError> {
@@ -394,6 +393,7 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
             after = after.after_load_ends(self.position.index);
         }
         after.oldest_unwindable_block = self.oldest_unwindable_block;
+        after.load_head_edits(target_number)?;
         let mut unwind = UnwindChainStep::new(self.chain, self.position, target)?;
         unwind.restored_state = Some((after, pooled));
         unwind.result =

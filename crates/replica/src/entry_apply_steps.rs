@@ -422,9 +422,10 @@ impl UnwindChainStep {
         let Self { target_header, position, removed_blocks, restored_state, result: entry_result } =
             self;
         let (dev_chain_state, pooled) = restored_state.unzip();
-        let edits = dev_chain_state
-            .as_ref()
-            .and_then(|state| state.account_edits_at_block(target_header.number));
+        let edits = match &dev_chain_state {
+            Some(state) => state.account_edits_at_block(target_header.number)?,
+            None => None,
+        };
         let state =
             chain.state_at(target_header.number, edits.map(|edits| edits.diff_index.clone()))?;
         let settings = chain.settings();

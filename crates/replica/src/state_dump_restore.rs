@@ -90,7 +90,7 @@ pub(crate) fn next_restore_step(
     }
     let state = head_state(chain)?;
     let changes = account_edits_to_diff(&state, &edits)?;
-    let diff = match development.account_edits_at_block(head.number) {
+    let diff = match development.account_edits_at_block(head.number)? {
         Some(edits) => edits.merged_diff().merged_with_later(&changes),
         None => changes,
     };

@@ -2,7 +2,7 @@
 
 use crate::ChainView;
 use alloy_consensus::{Header, Sealed};
-use blockraft_primitives::{DevelopmentChainState, DevelopmentControls, StateDiff};
+use blockraft_primitives::{DevelopmentChainState, DevelopmentControls, StateDiff, StateReadError};
 use std::sync::Arc;
 
 /// Everything that test methods have set for the next block. It is empty on an ordinary chain.
@@ -67,17 +67,17 @@ impl TestOverrides {
     }
 
     /// Returns the edits of accounts, which precede the block's transactions.
-    pub(crate) fn account_edits(&self) -> Option<Arc<StateDiff>> {
+    pub(crate) fn account_edits(&self) -> Result<Option<Arc<StateDiff>>, StateReadError> {
         if !self.has_account_edits() {
-            return None;
+            return Ok(None);
         }
-        self.development.account_edits_at_block(self.head.number).map(|edits| edits.merged_diff())
+        let edits = self.development.account_edits_at_block(self.head.number)?;
+        Ok(edits.map(|edits| edits.merged_diff()))
     }
 
     /// Returns whether the block begins with edits of accounts.
     pub fn has_account_edits(&self) -> bool {
-        self.unapplied_count == 0
-            && self.development.account_edits_at_block(self.head.number).is_some()
+        self.unapplied_count == 0 && self.development.has_account_edits_at_block(self.head.number)
     }
 
     /// Returns whether anything in the block but its timestamp is overridden. Other members cannot

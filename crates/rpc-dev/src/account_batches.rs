@@ -67,7 +67,7 @@ pub(super) fn edits_fit_next_block(api: &RpcApi, batches: &[Vec<AccountEdit>]) -
     let head = api.store.head_number();
     let development = api.store.development_state();
     let existing = development
-        .account_edits_at_block(head)
+        .account_edits_at_block(head)?
         .map(|edits| edits.merged_diff())
         .unwrap_or_default();
     let added_bytes_max: usize = batches.iter().flatten().map(edit_size_bytes).sum();

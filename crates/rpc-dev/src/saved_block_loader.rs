@@ -523,7 +523,7 @@ impl SavedBlockLoader {
         let ranges = &development.loaded_blocks;
         let is_in_state = ranges.ends_at(height) && ranges.has_complete_root(height);
         let last = (height..=self.api.store.head_number())
-            .rfind(|block| !is_in_state && development.account_edits_at_block(*block).is_some())
+            .rfind(|block| !is_in_state && development.has_account_edits_at_block(*block))
             .unwrap_or(height);
 
         let interrupted =

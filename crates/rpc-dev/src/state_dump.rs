@@ -75,7 +75,8 @@ pub(super) fn write_state_json(
     out: &mut dyn Write,
 ) -> io::Result<()> {
     let (head, mut state) = api.store.dump_state().map_err(to_io_error)?;
-    if let Some(edits) = api.store.development_state().account_edits_at_block(head.number) {
+    let edits = api.store.development_state().account_edits_at_block(head.number);
+    if let Some(edits) = edits.map_err(to_io_error)? {
         include_cleared_values(api, &mut state, &edits.merged_diff());
     }
     preserved.drop_unwound(api)?;
@@ -131,7 +132,7 @@ fn saved_loaded_ranges(api: &RpcApi, head: u64) -> Result<Vec<SavedLoadedRange>,
     for &blocks in development.loaded_blocks.as_slice() {
         let mut edits = Vec::new();
         if blocks.last < head
-            && let Some(loaded) = development.account_edits_at_block(blocks.last)
+            && let Some(loaded) = development.account_edits_at_block(blocks.last)?
         {
             let view = api.store.state_view(blocks.last)?;
             for account in &loaded.merged_diff().accounts {
@@ -268,7 +269,9 @@ fn block_account_changes(api: &RpcApi, number: u64) -> Result<Vec<AccountEdit>, 
     // The history lacks a loaded value that this block has set back to what it was before the load.
     let development = api.store.development_state();
     let parent = number.checked_sub(1).filter(|parent| development.loaded_blocks.ends_at(*parent));
-    if let Some(loaded) = parent.and_then(|parent| development.account_edits_at_block(parent)) {
+    if let Some(parent) = parent
+        && let Some(loaded) = development.account_edits_at_block(parent)?
+    {
         for AccountDiff { address, change, storage, .. } in &loaded.merged_diff().accounts {
             let mut slots = Vec::new();
             for old in storage {

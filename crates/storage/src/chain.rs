@@ -15,7 +15,7 @@ pub(crate) mod block_search;
 pub(crate) mod block_search_order;
 pub(crate) mod blocks;
 pub(crate) mod body_encoding;
-mod development_record;
+pub(crate) mod development_record;
 mod immutable_file;
 mod index_keys;
 mod index_merge;
@@ -32,7 +32,7 @@ mod zero_copy_rlp;
 
 use crate::{
     EncodedBlockRecord, StorageError, StoreOptions,
-    chain::{blocks::BlockStore, development_record::write_development},
+    chain::{blocks::BlockStore, development_record::DevelopmentPartReader},
     mdbx::env::{MdbxEnv, MdbxWriteTx},
     tables::{CHAIN_META, CHAIN_TABLES, FORMAT_VERSION, POOL},
     types::TxPoolRecordUpdate,
@@ -60,6 +60,7 @@ pub(crate) struct ChainDatabase {
     /// The state machine's current safe and finalized blocks. They are persisted with the next
     /// write.
     pub(crate) finality: Mutex<FinalityHashes>,
+    development_parts: Arc<DevelopmentPartReader>,
 }
 
 /// The chain's persisted metadata and position. Its encoding begins with the format version.
@@ -83,7 +84,13 @@ impl ChainDatabase {
         let env = Arc::new(env.map_err(StorageError::into_unrepairable)?);
         let finality = read_finality(&env)?;
         let blocks = BlockStore::open(env.clone())?;
-        Ok(Self { env, blocks: Arc::new(blocks), finality: Mutex::new(finality) })
+        let development_parts = Arc::new(DevelopmentPartReader::new(&env));
+        Ok(Self {
+            env,
+            blocks: Arc::new(blocks),
+            finality: Mutex::new(finality),
+            development_parts,
+        })
     }
 
     pub(crate) fn env(&self) -> &MdbxEnv {
@@ -118,34 +125,43 @@ impl ChainDatabase {
         development: Option<&DevelopmentChainState>,
         meta: &ChainMeta,
     ) -> Result<(), StorageError> {
+        let record = development.map(DevelopmentChainState::to_record);
         let tx = self.env.begin_write()?;
         self.blocks.append(&tx, blocks)?;
         write_pool(&tx, pool)?;
-        if let Some(settings) = settings {
-            let json = serde_json::to_vec(settings).expect("settings are plain data");
-            tx.put(CHAIN_META, SETTINGS_KEY, &json)?;
-        }
-        write_development(&tx, development)?;
+        write_settings(&tx, settings)?;
+        self.write_development(&tx, record.as_ref())?;
         self.write_meta(&tx, meta)?;
         fail::fail_point!("persist-chain-before-commit", |_| Err(StorageError::Injected {
             point: "persist-chain-before-commit"
         }));
-        tx.commit()
+        tx.commit()?;
+        self.evict_development_values(development.zip(record), meta.head.0);
+        Ok(())
     }
 
-    /// Atomically and durably deletes the blocks above `meta`'s head, applies the pool changes, and
-    /// stores the position.
-    pub(crate) fn truncate(
+    /// Atomically and durably deletes the blocks above `meta`'s head, and stores the position.
+    pub(crate) fn truncate(&self, meta: &ChainMeta) -> Result<(), StorageError> {
+        self.truncate_and_write(&[], None, None, meta)
+    }
+
+    /// Does what [`Self::truncate`] and [`Self::write`] do, in one MDBX transaction.
+    pub(crate) fn truncate_and_write(
         &self,
         pool: &[TxPoolRecordUpdate<'_>],
+        settings: Option<&StoredClusterSettings>,
         development: Option<&DevelopmentChainState>,
         meta: &ChainMeta,
     ) -> Result<(), StorageError> {
+        let record = development.map(DevelopmentChainState::to_record);
         self.blocks.truncate(meta.head.0, |tx| {
             write_pool(tx, pool)?;
-            write_development(tx, development)?;
+            write_settings(tx, settings)?;
+            self.write_development(tx, record.as_ref())?;
             self.write_meta(tx, meta)
-        })
+        })?;
+        self.evict_development_values(development.zip(record), meta.head.0);
+        Ok(())
     }
 
     /// Durably appends blocks to a chain that is being built. The first block after the genesis
@@ -212,6 +228,15 @@ fn read_finality(env: &MdbxEnv) -> Result<FinalityHashes, StorageError> {
             "the record does not consist of two block hashes",
         )),
     }
+}
+
+fn write_settings(
+    tx: &MdbxWriteTx<'_>,
+    settings: Option<&StoredClusterSettings>,
+) -> Result<(), StorageError> {
+    let Some(settings) = settings else { return Ok(()) };
+    let json = serde_json::to_vec(settings).expect("settings are plain data");
+    tx.put(CHAIN_META, SETTINGS_KEY, &json)
 }
 
 fn write_pool(tx: &MdbxWriteTx<'_>, pool: &[TxPoolRecordUpdate<'_>]) -> Result<(), StorageError> {

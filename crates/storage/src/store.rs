@@ -455,19 +455,14 @@ impl Store {
     /// [`StateReadError::UnknownBlock`] above the head, [`StateReadError::Pruned`] below the
     /// history and for a block that was loaded without its state.
     pub fn state_view(&self, number: u64) -> Result<StateView, StateReadError> {
-        let (loaded, edits) = {
-            let development = self.inner.development.read();
-            let edits = development.account_edits_at_block(number);
-            (
-                development.loaded_blocks.lacking_state_of(number),
-                edits.map(|it| it.diff_index.clone()),
-            )
-        };
+        let development = self.development_state();
+        let loaded = development.loaded_blocks.lacking_state_of(number);
         // While a load runs, the head is within its range.
         if let Some(loaded) = loaded.filter(|_| number < self.head_number()) {
             return Err(StateReadError::Pruned { requested: number, oldest: loaded.last });
         }
-        self.state_view_with_edits(number, edits)
+        let edits = development.account_edits_at_block(number)?;
+        self.state_view_with_edits(number, edits.map(|edits| edits.diff_index.clone()))
     }
 
     /// Returns the state that a block's header commits to, with `edits` applied on top if given.
@@ -558,7 +553,8 @@ impl Store {
             database.persist_locked()?;
         };
         database.shards.iter().try_for_each(|shard| shard.dump_state(&mut state))?;
-        if let Some(edits) = self.development_state().account_edits_at_block(head.number) {
+        let edits = self.development_state().account_edits_at_block(head.number);
+        if let Some(edits) = edits.map_err(unreadable_development_error)? {
             state.apply(&edits.merged_diff());
         }
         Ok((head, state))
@@ -670,10 +666,19 @@ fn load_settings(
 fn load_development_state(
     database: &GenerationDatabase,
 ) -> Result<Arc<DevelopmentChainState>, StorageError> {
-    let stored = Some(database.chain.read_development()?)
-        .filter(|stored| *stored != DevelopmentChainState::default());
+    let mut stored = database.chain.read_development()?;
+    let head = database.persisted_meta.read().head.0;
+    stored.load_head_edits(head).map_err(unreadable_development_error)?;
+    let stored = Some(stored).filter(|stored| *stored != DevelopmentChainState::default());
     let ClusterGenesis { options, header, .. } = &*database.genesis;
     Ok(Arc::new(stored.unwrap_or_else(|| DevelopmentChainState::from_genesis(options, header))))
+}
+
+fn unreadable_development_error(error: StateReadError) -> StorageError {
+    match error {
+        StateReadError::Corrupt { location, problem } => StorageError::corrupt(location, problem),
+        error => StorageError::corrupt("development", error.to_string()),
+    }
 }
 
 /// Adds the merge block number to the genesis, for chains on which proof of work ends at a total

@@ -101,7 +101,15 @@ impl StateTransferSource for LiveBackupSource {
         &mut self,
         request: &StateTransferRequest,
     ) -> Result<StateTransferPart, StateTransferError> {
-        match self.send_request(request) {
+        let mut response = self.send_request(request);
+        if response.is_err() && *request == StateTransferRequest::PagedPosition {
+            // A node of release 0.9.0 closes the connection after an unknown request.
+            if let Ok(reconnected) = Self::connect(&self.datadir) {
+                self.stream = reconnected.stream;
+                response = self.send_request(&StateTransferRequest::Position);
+            }
+        }
+        match response {
             Ok((PART_RESPONSE_KIND, bytes)) => {
                 Ok(StateTransferPart::decode(&bytes, "the node's response")?)
             }

@@ -28,6 +28,7 @@ impl HeadEditLimit {
         let reservation = HeadEditReservation { limit: self, bytes };
         let development = store.development_state();
         let applied = development.account_edits_at_block(store.head_number());
+        let applied = applied.map_err(|error| error.to_string())?;
 
         match DEVELOPMENT_HEAD_EDIT_BYTES_MAX.checked_sub(proposed_bytes) {
             Some(room) if applied.is_none_or(|edits| edits.fit_within(room)) => Ok(reservation),

@@ -255,13 +255,14 @@ impl ReplicatedChain {
             parent = parent.with_fork_base(Arc::new(CachedForkStateReader(base)));
         }
 
-        let development = self.store.development_state();
+        let edits = self.store.development_state().account_edits_at_block(number);
+        let edits = edits.map_err(|error| AuditSkipReason::from_read_error(&error))?;
         Ok(BlockAuditJob {
             committed: committed.clone(),
             source,
             settings: self.store.settings(),
             parent,
-            edits: development.account_edits_at_block(number).map(|edits| edits.merged_diff()),
+            edits: edits.map(|edits| edits.merged_diff()),
             _reservation: reservation,
         })
     }

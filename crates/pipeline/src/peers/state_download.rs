@@ -112,10 +112,17 @@ impl PeerStateSource {
     ) -> AbortOnDropHandle<Result<StateTransferPart, StateDownloadError>> {
         let transport = self.transport.clone();
         let donor = self.donor;
-        AbortOnDropHandle::new(
-            self.runtime
-                .spawn(async move { fetch_transfer_part(&transport, donor, request).await }),
-        )
+        AbortOnDropHandle::new(self.runtime.spawn(async move {
+            match fetch_transfer_part(&transport, donor, request).await {
+                // A member of release 0.9.0 serves only whole positions.
+                Err(StateDownloadError::Transport(PeerTransportError::Refused { .. }))
+                    if request == StateTransferRequest::PagedPosition =>
+                {
+                    fetch_transfer_part(&transport, donor, StateTransferRequest::Position).await
+                }
+                fetched => fetched,
+            }
+        }))
     }
 }
 
@@ -157,6 +164,8 @@ mod tests {
             ),
             (StateTransferRequest::Blocks { from: 1, base: 2, last: (3, hash) }, "03010203H09"),
             (StateTransferRequest::Position, "0409"),
+            (StateTransferRequest::PagedPosition, "0709"),
+            (StateTransferRequest::DevelopmentParts(hash), "08H09"),
         ] {
             let expected = expected.replace('H', &format!("20{}", "ab".repeat(32)));
             assert_eq!(

@@ -202,8 +202,7 @@ impl ChainRaftApplication {
             Snapshot => is_pool_empty(),
             Revert(id) => {
                 let is_at_head = store.development_state().snapshot(*id).is_some_and(|snapshot| {
-                    snapshot.head_block.0 == store.head_number()
-                        && snapshot.pool_transactions.is_empty()
+                    snapshot.head_block.0 == store.head_number() && snapshot.has_empty_pool()
                 });
                 is_at_head && is_pool_empty() && self.chain.trie().is_idle()
             }

@@ -8,9 +8,9 @@ use super::{
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use blockraft_pipeline::chain::{ExecutionAuditMode, ReplicatedChain};
 use blockraft_primitives::{
-    AccountEdit, DevCommandLogEntry, DevelopmentCommand as Command, DevelopmentCommandOutcome,
-    DevelopmentControlChange, LogEntry, SettingsEntryContent, SettingsLogEntry, StateReader,
-    TxAdmissionBatch,
+    AccountEdit, ClusterVersion, DevCommandLogEntry, DevelopmentChainState,
+    DevelopmentCommand as Command, DevelopmentCommandOutcome, DevelopmentControlChange, LogEntry,
+    SettingsEntryContent, SettingsLogEntry, StateReader, TxAdmissionBatch,
 };
 use blockraft_replica::{AppliedEntryResult, BlockAuditVerdict};
 use blockraft_storage::{SegmentSealPolicy, Store, StoreOptions};
@@ -43,6 +43,14 @@ impl TwoMemberTestCluster {
         let entry = SettingsLogEntry { after: 0, content: SettingsEntryContent::Genesis(options) };
         let outcome = self.apply(&LogEntry::Settings(Box::new(entry)).encode());
         assert!(outcome.is_accepted());
+    }
+
+    /// Raises the cluster version, so that the leader's edits leave its memory when it persists.
+    fn raise_cluster_version(&mut self) {
+        let after = self.follower.store().settings().stored_form().index;
+        let content = SettingsEntryContent::Version(ClusterVersion::LATEST);
+        let entry = LogEntry::Settings(Box::new(SettingsLogEntry { after, content }));
+        assert!(self.apply(&entry.encode()).is_accepted());
     }
 
     /// Applies an entry on both members.
@@ -198,13 +206,16 @@ impl TwoMemberTestCluster {
 
 #[test]
 fn members_have_the_same_state_after_any_sequence_of_dev_rpc_calls() {
-    for (seed, hardforks) in [
-        (31, &[("shanghai", 0)][..]),
-        (32, &[("shanghai", 0), ("cancun", 0), ("prague", 0), ("osaka", 0)]),
-    ] {
+    let osaka = [("shanghai", 0), ("cancun", 0), ("prague", 0), ("osaka", 0)];
+    for (seed, hardforks, stores_parts) in
+        [(31, &osaka[..1], false), (32, &osaka[..], false), (32, &osaka[..], true)]
+    {
         let dir = tempfile::tempdir().unwrap();
         let mut cluster = TwoMemberTestCluster::new(dir.path(), hardforks, seed);
         cluster.enable_development_mode();
+        if stores_parts {
+            cluster.raise_cluster_version();
+        }
         let mut audits = cluster.follower.audit.start(ExecutionAuditMode::All).unwrap();
         let mut audited_count = 0;
         for _ in 0..STEP_COUNT {
@@ -223,9 +234,12 @@ fn members_have_the_same_state_after_any_sequence_of_dev_rpc_calls() {
         let head = cluster.world.chain.store().head();
         let development = cluster.world.chain.store().development_state();
         assert_eq!(cluster.follower.store().development_state(), development);
+        // A state reads its old edits from its store, which is about to close.
+        let development = DevelopmentChainState::from_bytes(&development.to_bytes().unwrap());
         drop(cluster);
         let reopened = open_test_chain(&dir.path().join("leader")).store().clone();
-        assert_eq!((reopened.head(), reopened.development_state()), (head, development));
+        assert_eq!(reopened.head(), head);
+        assert_eq!(*reopened.development_state(), development.unwrap());
     }
 }
 

@@ -163,8 +163,9 @@ mod tests {
         assert_eq!(command, r#"{"markLoaded":{"first":1,"last":6}}"#);
 
         let state = DevelopmentChainState::default().with_loaded_blocks(3, range);
-        assert!(state.to_bytes().ends_with(br#""loadedBlocks":[{"first":1,"last":6}]}"#));
-        assert_eq!(DevelopmentChainState::from_bytes(&state.to_bytes()).unwrap(), state);
+        let bytes = state.to_bytes().unwrap();
+        assert!(bytes.ends_with(br#""loadedBlocks":[{"first":1,"last":6}]}"#));
+        assert_eq!(DevelopmentChainState::from_bytes(&bytes).unwrap(), state);
     }
 
     #[test]
@@ -172,13 +173,14 @@ mod tests {
         let diff = StateDiff::default();
         let mut state = DevelopmentChainState::default()
             .with_loaded_blocks(1, LoadedBlockRange::with_edits(1, 1))
-            .with_account_edits(2, 1, &diff);
-        let edits = state.account_edits_at_block(1).unwrap().clone();
+            .with_account_edits(2, 1, &diff, false)
+            .unwrap();
+        let edits = state.edits.get(1).unwrap().clone();
         let count = DEVELOPMENT_EDITED_BLOCK_COUNT_MAX as u64;
         state.edits = (1..=count).map(|block| (block, edits.clone())).collect();
 
-        let state = state.with_account_edits(3, count + 1, &diff);
-        let is_kept = [1, 2, 3].map(|block| state.account_edits_at_block(block).is_some());
+        let state = state.with_account_edits(3, count + 1, &diff, false).unwrap();
+        let is_kept = [1, 2, 3].map(|block| state.has_account_edits_at_block(block));
         assert_eq!(is_kept, [true, false, true]);
         let is_unknown = [1, 2, 3, count + 2].map(|block| state.may_lack_edits_at_block(block));
         assert_eq!(is_unknown, [false, true, false, false]);

@@ -2,7 +2,6 @@
 
 use crate::{
     AccountChange, StateDiff, StateDiffIndex, StateReadError, StateReader, encode_state_diff,
-    limits::DEVELOPMENT_EDITED_BLOCK_COUNT_MAX,
 };
 use alloy_primitives::{B256, keccak256};
 use std::{
@@ -61,6 +60,16 @@ impl DevChainStateEdits {
             || encode_state_diff(&self.merged_diff()).len() <= bytes_max
     }
 
+    /// Estimates the memory of all layers, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        let layers = successors(Some(self), |layer| layer.below.as_deref());
+        layers.map(Self::top_layer_memory_bytes).sum()
+    }
+
+    pub(super) fn top_layer_memory_bytes(&self) -> usize {
+        self.top_layer.memory_bytes()
+    }
+
     /// Returns the large layers with their hashes, lowest first, and the merged layers above them.
     pub(super) fn split_by_size(&self) -> (Vec<(B256, Arc<StateDiff>)>, Option<StateDiff>) {
         let (mut large, mut rest) =
@@ -114,85 +123,6 @@ impl PartialEq for DevChainStateEdits {
 
 fn diff_merge_cost(diff: &StateDiff) -> usize {
     diff.key_count() + diff.codes.iter().map(|code| code.len() / CODE_BYTES_PER_KEY).sum::<usize>()
-}
-
-/// The account edits that development RPC methods have made, keyed by the number of the recent
-/// block that they apply on top of.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct StateEditsByBlock {
-    /// The edits of all blocks but the highest. They are shared, so that a further edit of the
-    /// highest block does not copy them.
-    earlier_blocks: Arc<BTreeMap<u64, DevChainStateEdits>>,
-    latest_block: Option<(u64, DevChainStateEdits)>,
-}
-
-impl StateEditsByBlock {
-    pub(super) fn get(&self, block: u64) -> Option<&DevChainStateEdits> {
-        match &self.latest_block {
-            Some((number, edits)) if *number == block => Some(edits),
-            _ => self.earlier_blocks.get(&block),
-        }
-    }
-
-    /// Estimates the memory of the newest layer of edits in bytes, unless `previous` shares it.
-    pub(super) fn bytes_added_since(&self, previous: &Self) -> usize {
-        let Some((number, edits)) = &self.latest_block else { return 0 };
-        if previous.get(*number).is_some_and(|old| Arc::ptr_eq(&old.top_layer, &edits.top_layer)) {
-            return 0;
-        }
-        edits.top_layer.memory_bytes()
-    }
-
-    /// Returns each block's account edits, in ascending block order.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, DevChainStateEdits)> {
-        let lower = self.earlier_blocks.iter().map(|(number, edits)| (*number, edits.clone()));
-        lower.chain(self.latest_block.clone())
-    }
-
-    /// Returns a copy of the account edits, with `diff` added on top of `block`.
-    pub(super) fn with_diff(&self, block: u64, diff: &StateDiff) -> Self {
-        let edits =
-            DevChainStateEdits::stacked_on(self.get(block).cloned().map(Arc::new), diff.clone());
-        match self.latest_block {
-            Some((number, _)) if number == block => Self {
-                earlier_blocks: self.earlier_blocks.clone(),
-                latest_block: Some((block, edits)),
-            },
-            _ => self.iter().chain([(block, edits)]).collect(),
-        }
-    }
-
-    /// Records that the edits of the highest block hold accounts of a saved state.
-    pub(super) fn mark_latest_as_loaded(&mut self) {
-        if let Some((_, edits)) = &mut self.latest_block {
-            edits.has_loaded_accounts = true;
-        }
-    }
-
-    /// Returns whether [`Self::evict_oldest`] may have removed edits of this block.
-    pub(super) fn may_have_evicted(&self, block: u64, is_pinned: impl Fn(u64) -> bool) -> bool {
-        self.earlier_blocks.len() + 1 >= DEVELOPMENT_EDITED_BLOCK_COUNT_MAX
-            && self.get(block).is_none()
-            && self.earlier_blocks.range(..block).all(|(lower, _)| is_pinned(*lower))
-    }
-
-    /// Evicts the edits of the oldest blocks beyond the limit, except those of pinned blocks.
-    pub(super) fn evict_oldest(&mut self, is_pinned: impl Fn(u64) -> bool) {
-        while self.earlier_blocks.len() >= DEVELOPMENT_EDITED_BLOCK_COUNT_MAX
-            && let Some(oldest) = self.earlier_blocks.keys().copied().find(|it| !is_pinned(*it))
-        {
-            Arc::make_mut(&mut self.earlier_blocks).remove(&oldest);
-        }
-    }
-}
-
-impl FromIterator<(u64, DevChainStateEdits)> for StateEditsByBlock {
-    /// Collects account edits by block. A later item replaces an earlier one of its block.
-    fn from_iter<I: IntoIterator<Item = (u64, DevChainStateEdits)>>(edits: I) -> Self {
-        let mut lower = BTreeMap::from_iter(edits);
-        let latest_block = lower.pop_last();
-        Self { earlier_blocks: Arc::new(lower), latest_block }
-    }
 }
 
 /// Removes from a block's diff the clearing of touched empty accounts (EIP-161). anvil keeps them,
@@ -250,13 +180,13 @@ mod tests {
     #[test]
     fn stacked_state_overrides_read_the_same_as_merged_ones() {
         for seed in 0..50 {
-            let mut blocks = StateEditsByBlock::default();
+            let mut below = None;
             let mut merged = StateDiff::default();
             for step in 0..40 {
                 let diff = random_diff(seed, step);
-                blocks = blocks.with_diff(7, &diff);
                 merged = merged.merged_with_later(&diff);
-                let edits = blocks.get(7).unwrap();
+                let edits = Arc::new(DevChainStateEdits::stacked_on(below, diff));
+                below = Some(edits.clone());
                 assert_eq!(*edits.merged_diff(), merged, "seed {seed}");
                 let read = |index: &StateDiffIndex| {
                     [0, 1, 2, 3].map(Address::with_last_byte).map(|at| {
@@ -276,13 +206,14 @@ mod tests {
 
     #[test]
     fn cost_of_state_edits_is_proportional_to_their_size() {
-        let mut blocks = StateEditsByBlock::default();
+        let mut below = None;
         let mut work = 0;
         for step in 0..2_000 {
             let mut diff = random_diff(0, step);
             diff.accounts[0].address = Address::left_padding_from(&step.to_be_bytes());
-            blocks = blocks.with_diff(7, &diff);
-            work += blocks.get(7).unwrap().merge_cost;
+            let edits = DevChainStateEdits::stacked_on(below, diff);
+            work += edits.merge_cost;
+            below = Some(Arc::new(edits));
         }
         // Copying all earlier edits each time would take 4 million.
         assert!(work < 40_000, "{work}");

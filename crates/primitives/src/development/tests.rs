@@ -5,7 +5,8 @@ use crate::{
     BlockDiffLayer, LayeredState, MemoryState, StateDiffIndex, encode_state_diff,
     encode_stored_transactions,
 };
-use alloy_primitives::hex;
+use alloy_consensus::{SignableTransaction, TxEip1559, transaction::Recovered};
+use alloy_primitives::{Signature, hex};
 
 const ALICE: Address = Address::repeat_byte(1);
 
@@ -20,7 +21,7 @@ fn apply_edits(
     edits: &[AccountEdit],
 ) -> DevelopmentChainState {
     let diff = account_edits_to_diff(&MemoryState::default(), edits).unwrap();
-    development.with_account_edits(log_index, head, &diff)
+    development.with_account_edits(log_index, head, &diff, false).unwrap()
 }
 
 #[test]
@@ -104,13 +105,16 @@ fn revert_consumes_its_snapshot_and_all_later_snapshots() {
         apply_edits(&apply_edits(&second, 4, 4, &[balance_edit(6)]), 5, 7, &[balance_edit(7)]);
     let snapshot = advanced.snapshot(id).unwrap().clone();
     let reverted = advanced.after_revert(6, 60_000, id, &snapshot, ChainRules::default());
-    assert_eq!(reverted.account_edits_at_block(4), edited.account_edits_at_block(4));
-    assert_eq!(reverted.account_edits_at_block(7), None);
+    assert_eq!(
+        reverted.account_edits_at_block(4).unwrap(),
+        edited.account_edits_at_block(4).unwrap()
+    );
+    assert_eq!(reverted.account_edits_at_block(7).unwrap(), None);
     assert_eq!((reverted.snapshot(0), reverted.snapshot(1)), (None, None));
     // The chain's clock resumes from the snapshot's time.
     assert_eq!(reverted.controls.chain_time_ms(60_500), 10_500);
-    assert_eq!(DevelopmentChainState::from_bytes(&advanced.to_bytes()), Ok(advanced));
-    assert_eq!(DevelopmentChainState::from_bytes(&reverted.to_bytes()), Ok(reverted));
+    assert_eq!(DevelopmentChainState::from_bytes(&advanced.to_bytes().unwrap()), Ok(advanced));
+    assert_eq!(DevelopmentChainState::from_bytes(&reverted.to_bytes().unwrap()), Ok(reverted));
 }
 
 #[test]
@@ -140,7 +144,7 @@ fn reset_restores_the_initial_dev_state() {
     );
     marked = twice;
     marked.oldest_unwindable_block = 5;
-    assert_eq!(DevelopmentChainState::from_bytes(&marked.to_bytes()), Ok(marked));
+    assert_eq!(DevelopmentChainState::from_bytes(&marked.to_bytes().unwrap()), Ok(marked));
 }
 
 #[test]
@@ -148,7 +152,7 @@ fn dev_state_encoding_is_stable() {
     let edited = apply_edits(&DevelopmentChainState::default(), 1, 4, &[balance_edit(5)]);
     let (stored, _) = edited.take_snapshot(2, 10_000, (4, B256::ZERO), Vec::new());
     let edits = hex::encode_prefixed(encode_state_diff(
-        &edited.account_edits_at_block(4).unwrap().merged_diff(),
+        &edited.account_edits_at_block(4).unwrap().unwrap().merged_diff(),
     ));
     let transactions = hex::encode_prefixed(encode_stored_transactions(&[]));
     let hash = B256::ZERO;
@@ -159,7 +163,7 @@ fn dev_state_encoding_is_stable() {
     let expected = format!(
         r#"{{"index":2,"controls":{controls},"edits":{{"4":"{edits}"}},"moments":[{snapshot}],"nextMoment":1}}"#
     );
-    assert_eq!(String::from_utf8(stored.to_bytes()).unwrap(), expected);
+    assert_eq!(String::from_utf8(stored.to_bytes().unwrap()).unwrap(), expected);
 }
 
 #[test]
@@ -173,16 +177,17 @@ fn large_edits_are_encoded_once_and_only_from_cluster_version_8() {
     assert!(state.to_record().parts.is_empty());
 
     state.stores_parts = true;
-    let decoded = DevelopmentChainState::from_bytes(&state.to_bytes()).unwrap();
+    let decoded = DevelopmentChainState::from_bytes(&state.to_bytes().unwrap()).unwrap();
     assert_eq!(decoded, state);
     for state in [state, decoded] {
         let record = state.to_record();
         assert!(record.bytes.len() < 10_000);
         assert_eq!(record.parts.len(), 1);
 
-        let parts = record.parts.iter().map(|(id, part)| (*id, part.encode())).collect();
-        assert_eq!(DevelopmentChainState::from_record(&record.bytes, parts), Ok(state));
-        assert!(DevelopmentChainState::from_bytes(&record.bytes).is_err());
+        let hashes = record.parts.keys().copied().collect();
+        assert_eq!(DevelopmentChainState::parts_missing_from(&record.bytes), Ok(hashes));
+        let incomplete = DevelopmentChainState::from_bytes(&record.bytes).unwrap();
+        assert!(incomplete.account_edits_at_block(4).is_err());
     }
 }
 
@@ -194,16 +199,16 @@ fn encoding_of_a_load_in_progress_is_stable() {
         .after_load_begins(2, 9)
         .after_loaded_block(3, 5, Some(LoadedAccountsLocation::Missing))
         .with_staged_accounts(4, B256::ZERO, vec![balance_edit(5)]);
-    assert_eq!(DevelopmentChainState::from_bytes(&state.to_bytes()).unwrap(), state);
+    assert_eq!(DevelopmentChainState::from_bytes(&state.to_bytes().unwrap()).unwrap(), state);
 
-    let layer = encode_state_diff(&state.account_edits_at_block(4).unwrap().merged_diff());
+    let layer = encode_state_diff(&state.account_edits_at_block(4).unwrap().unwrap().merged_diff());
     let hash = keccak256(&layer);
     let id = B256::ZERO;
     let staged = hex::encode_prefixed(format!(r#"[{{"address":"{ALICE}","balance":"0x5"}}]"#));
     let expected = format!(
         r#""loadTerm":9}},"edits":{{"4":{{"parts":["{hash}"],"rest":null}}}},"moments":[],"nextMoment":0,"loadedBlocks":[{{"first":5,"last":5,"accounts":"missing"}}],"storesParts":true,"lastLoadedBlock":5,"staged":["{id}"],"parts":{{"{id}":"{staged}","{hash}":"{layer}"}}}}"#
     );
-    assert!(state.to_bytes().ends_with(expected.as_bytes()));
+    assert!(state.to_bytes().unwrap().ends_with(expected.as_bytes()));
 }
 
 #[test]
@@ -211,8 +216,53 @@ fn encoding_of_a_load_lease_is_stable() {
     let owner = LoadId { member: 2, process: [3; 8].into(), nonce: [4; 8].into() };
     let position = crate::RaftLogPosition { term: 5, leader: 1, index: 6 };
     let state = DevelopmentChainState::default().with_load_lease(position, owner);
-    assert_eq!(DevelopmentChainState::from_bytes(&state.to_bytes()).unwrap(), state);
+    assert_eq!(DevelopmentChainState::from_bytes(&state.to_bytes().unwrap()).unwrap(), state);
 
     let expected = r#""loadLease":{"owner":{"member":2,"process":"0x0303030303030303","nonce":"0x0404040404040404"},"renewalTerm":5,"renewalIndex":6}}"#;
-    assert!(state.to_bytes().ends_with(expected.as_bytes()));
+    assert!(state.to_bytes().unwrap().ends_with(expected.as_bytes()));
+}
+
+#[test]
+fn snapshot_has_no_copy_of_the_impersonated_accounts_and_a_revert_keeps_them() {
+    let controls = DevelopmentControls { impersonated: [ALICE].into(), ..Default::default() };
+    let before = DevelopmentChainState::default().with_controls(1, controls.clone());
+    let (state, id) = before.take_snapshot(2, 0, (0, B256::ZERO), Vec::new());
+    let snapshot = state.snapshot(id).unwrap();
+    assert_eq!(snapshot.controls.impersonated, BTreeSet::new());
+    assert_eq!(state.after_revert(3, 0, id, snapshot, ChainRules::default()).controls, controls);
+}
+
+#[test]
+fn edits_of_an_earlier_record_move_from_it_into_a_part() {
+    let storage = (0..100_u64).map(|slot| (U256::from(slot), U256::MAX)).collect();
+    let edited =
+        apply_edits(&Default::default(), 1, 4, &[AccountEdit { storage, ..balance_edit(1) }]);
+    let mut decoded = DevelopmentChainState::from_bytes(&edited.to_bytes().unwrap()).unwrap();
+    assert_eq!(decoded.to_bytes().unwrap(), edited.to_bytes().unwrap());
+
+    decoded.stores_parts = true;
+    let record = decoded.to_record();
+    assert!(record.bytes.len() < 1_000);
+    assert_eq!(record.parts.len(), 1);
+    let decoded = DevelopmentChainState::from_bytes(&decoded.to_bytes().unwrap()).unwrap();
+    assert_eq!(
+        decoded.account_edits_at_block(4).unwrap(),
+        edited.account_edits_at_block(4).unwrap()
+    );
+}
+
+#[test]
+fn encoding_of_a_large_pool_is_stable() {
+    let tx = TxEip1559 { input: vec![7; 2 << 20].into(), ..TxEip1559::default() };
+    let tx = tx.into_signed(Signature::test_signature()).into();
+    let pooled = vec![Arc::new(Recovered::new_unchecked(tx, ALICE))];
+    let empty = DevelopmentChainState { stores_parts: true, ..Default::default() };
+    let (state, _) = empty.take_snapshot(1, 0, (0, B256::ZERO), pooled.clone());
+
+    let hash = keccak256(encode_stored_transactions(&pooled));
+    let record = state.to_record();
+    let expected = format!(r#""transactions":"0x","poolPart":"{hash}","edits":null"#);
+    assert!(String::from_utf8_lossy(&record.bytes).contains(&expected));
+    assert_eq!(DevelopmentChainState::parts_missing_from(&record.bytes), Ok([hash].into()));
+    assert_eq!(DevelopmentChainState::from_bytes(&state.to_bytes().unwrap()), Ok(state));
 }

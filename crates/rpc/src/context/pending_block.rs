@@ -169,8 +169,9 @@ impl RpcApi {
             candidate_transactions: &candidates,
         };
         let (built, has_timed_out) = self.execute_pending(&input, head_view)?;
-        let edits =
-            development.account_edits_at_block(parent.number).map(|edits| edits.diff_index.clone());
+        let edits = development
+            .account_edits_at_block(parent.number)?
+            .map(|edits| edits.diff_index.clone());
         let changes = Arc::new(StateDiffIndex::stacked_on(edits, &built.diff));
         let extension =
             PendingBlockTotals::new(inputs, &input, &built, has_timed_out, changes.clone());

@@ -32,7 +32,7 @@ fn execution_witness(
     let parent =
         parent.ok_or_else(|| RpcError::server("the genesis block has no execution witness"))?;
     api.ensure_block_has_changes(block.number())?;
-    if api.store.development_state().account_edits_at_block(parent).is_some() {
+    if api.store.development_state().has_account_edits_at_block(parent) {
         let text = "the block has no witness, because test methods (such as anvil_setBalance) \
                     changed the state between it and its parent";
         return Err(RpcError::server(text));

@@ -4,8 +4,9 @@
 //! All parts are logical (values at a block), so every member serves the same ones, and a copy may
 //! resume from another source. The parts are, in order: the state at a *base* block, the blocks
 //! with their diffs from the base on, and the *position* (pool, settings and the log index) at the
-//! last of them. A fork also has its base values copied. A [`StateTransferDonor`] serves parts, a
-//! [`StateDownload`] builds a generation from them, and [`backup`] writes them to files.
+//! last of them. A fork also has its base values copied, and a development chain the edits of its
+//! old blocks. A [`StateTransferDonor`] serves parts, a [`StateDownload`] builds a generation from
+//! them, and [`backup`] writes them to files.
 //!
 //! **Invariant:** a download takes effect only once [`crate::Store::install_generation`] has
 //! switched to it.
@@ -25,8 +26,8 @@ pub use messages::{
 };
 
 use crate::{StorageError, Store};
-use alloy_primitives::B256;
-use std::time::Duration;
+use alloy_primitives::{B256, keccak256};
+use std::{collections::BTreeSet, time::Duration};
 
 /// Number of ancestor blocks whose hashes the EVM can read. A copy has at least this window of
 /// blocks below its base.
@@ -123,9 +124,10 @@ pub trait StateTransferSource {
         Ok((number, self.fetch_block_hash(number)?.ok_or_else(missing)?))
     }
 
-    /// Fetches the source's current applied position, with its pool and settings.
+    /// Fetches the source's current applied position, with its pool and settings. It may name
+    /// parts of the development state that must be fetched separately.
     fn fetch_position(&mut self) -> Result<StateMachineMetadata, StateTransferError> {
-        match self.fetch(&StateTransferRequest::Position)? {
+        match self.fetch(&StateTransferRequest::PagedPosition)? {
             StateTransferPart::Position(position) => Ok(position),
             _ => Err(unexpected_part_error().into()),
         }
@@ -169,6 +171,30 @@ pub(crate) fn for_each_base_value_range(
         if !range.values.is_empty() {
             visit(part)?;
         }
+    }
+    Ok(())
+}
+
+/// Fetches the parts of a development state that have the `missing` hashes.
+pub(crate) fn for_each_development_part_range(
+    source: &mut dyn StateTransferSource,
+    mut missing: BTreeSet<B256>,
+    mut visit: impl FnMut(StateTransferPart) -> Result<(), StateTransferError>,
+) -> Result<(), StateTransferError> {
+    while let Some(&first) = missing.first() {
+        let StateTransferPart::DevelopmentParts(mut parts) =
+            source.fetch(&StateTransferRequest::DevelopmentParts(first))?
+        else {
+            return Err(unexpected_part_error().into());
+        };
+        parts.retain(|part| missing.remove(&keccak256(part)));
+        if missing.contains(&first) {
+            return Err(StateTransferError::Unavailable(format!(
+                "the source node has no intact copy of the changes of test methods {first}: try \
+                 again, or use another member"
+            )));
+        }
+        visit(StateTransferPart::DevelopmentParts(parts))?;
     }
     Ok(())
 }

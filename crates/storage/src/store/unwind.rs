@@ -69,7 +69,7 @@ impl GenerationDatabase {
             live.set_applied(applied);
         }
         self.recent_blocks.write().truncate(to);
-        self.chain.truncate(&effects, development.as_deref(), &meta)?;
+        self.chain.truncate_and_write(&effects, None, development.as_deref(), &meta)?;
         fail::fail_point!("unwind-chain-written", |_| Err(StorageError::Injected {
             point: "unwind-chain-written"
         }));

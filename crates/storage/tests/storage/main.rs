@@ -7,6 +7,7 @@ mod blocks;
 mod common;
 mod crash;
 mod datadir_lock;
+mod development_parts;
 mod edited_genesis;
 mod first_state;
 mod full_disk;

@@ -79,7 +79,7 @@ fn prove_sealed_state(
 ) -> RpcResult<AccountProof> {
     let block = api.stored_header(id)?.ok_or_else(RpcError::header_not_found)?.number;
     ensure_root_covers_loaded_accounts(api, block)?;
-    if api.account_edit_at(block, address).is_some() {
+    if api.account_edit_at(block, address)?.is_some() {
         return Err(RpcError::server(format!(
             "the state root of block {block} does not cover the changes that test methods have \
              made to {address} on top of it: request the proof at the next block, which evm_mine \
@@ -100,7 +100,7 @@ fn prove_unsealed_state(
     let state = api.stored_or_pending_state_at(id)?;
     let block = state.stored_block_number();
     ensure_root_covers_loaded_accounts(api, block)?;
-    let changes = api.unsealed_changes(&state);
+    let changes = api.unsealed_changes(&state)?;
     Ok(api
         .backend
         .account_proof(block, changes.as_deref(), address, slots, &|| cancel.should_stop())?)
@@ -110,7 +110,7 @@ fn prove_unsealed_state(
 fn ensure_root_covers_loaded_accounts(api: &RpcApi, block: u64) -> RpcResult<()> {
     api.ensure_complete_state_root(block)?;
     let development = api.store.development_state();
-    if development.account_edits_at_block(block).is_some_and(|edits| edits.has_loaded_accounts) {
+    if development.account_edits_at_block(block)?.is_some_and(|edits| edits.has_loaded_accounts) {
         return Err(RpcError::server(format!(
             "the state root of block {block} does not cover the accounts of a saved state that was \
              loaded on top of it: mine a block, and request the proof there"

@@ -149,7 +149,7 @@ fn get_account(
     };
 
     // Other accounts have no effect on the storage root.
-    let changes = api.unsealed_changes(&state).map(|changes| {
+    let changes = api.unsealed_changes(&state)?.map(|changes| {
         let own = changes.accounts.iter().filter(|account| account.address == address);
         StateDiff { accounts: own.cloned().collect(), codes: Vec::new() }
     });

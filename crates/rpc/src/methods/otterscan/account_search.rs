@@ -207,7 +207,7 @@ fn may_change_without_call(api: &RpcApi, block: &SealedBlock, address: Address) 
         || block.transactions.iter().any(|tx| tx.authorization_list().is_some())
         || RING_BUFFER_CONTRACTS.contains(&address)
         || request_contracts.contains(&address)
-        || api.account_edit_at(block.number() - 1, address).is_some()
+        || !matches!(api.account_edit_at(block.number() - 1, address), Ok(None))
 }
 
 /// Returns whether the account has no code, and the transactions at `indices` explain the change of

@@ -190,7 +190,7 @@ fn modified_accounts(
         let executed = execute_block(&spec, &state, header, transactions, ommers, withdrawals)
             .map_err(RpcError::server)?;
         // The edits of test methods enter the state root with the next block.
-        if let Some(edits) = api.store.development_state().account_edits_at_block(number - 1) {
+        if let Some(edits) = api.store.development_state().account_edits_at_block(number - 1)? {
             modified.extend(edits.merged_diff().accounts.iter().map(|account| account.address));
         }
         modified.extend(executed.diff.accounts.iter().map(|account| account.address));

@@ -104,9 +104,8 @@ impl<'a> TraceFilterSenderScan<'a> {
         };
         let development = store.development_state();
         let is_edited = |number| {
-            let edited = development
-                .account_edits_at_block(number)
-                .and_then(|edits| edits.diff_index.account(&sender));
+            let Ok(edits) = development.account_edits_at_block(number) else { return true };
+            let edited = edits.and_then(|edits| edits.diff_index.account(&sender));
             edited.is_some_and(|it| {
                 nonce_without_code(it) != Some(before) || nonce_after(number) != Some(before)
             })

@@ -84,7 +84,7 @@ fn storage_range_at(
     let block = api.header(hash.into())?;
     let block = block.ok_or_else(|| RpcError::server(format!("block {hash} not found")))?;
     let simulation = state_inside_block(api, hash.into(), index, (None, None), cancel)?;
-    let edit = api.account_edit_at(block.number - 1, address);
+    let edit = api.account_edit_at(block.number - 1, address)?;
     let changed = simulation.state.cache.accounts.get(&address);
     let is_new = changed.is_some_and(|account| {
         matches!(account.account_state, AccountState::StorageCleared | AccountState::NotExisting)
@@ -147,7 +147,7 @@ fn account_range(
     let no_code = no_code.unwrap_or(false);
     let no_storage = no_storage.unwrap_or(false);
     api.ensure_complete_state_root(header.number)?;
-    if api.store.development_state().account_edits_at_block(header.number).is_some() {
+    if api.store.development_state().has_account_edits_at_block(header.number) {
         return Err(RpcError::server(format!(
             "the state root of block {} does not cover the changes that test methods have made on \
              top of it: list the accounts at the next block, which evm_mine makes",

@@ -179,9 +179,10 @@ fn stored_state_keeps_whether_edits_come_from_a_load() {
     ] {
         let mut chain = leased_chain();
         apply_command(&mut chain, command);
-        let stored = DevelopmentChainState::from_bytes(&chain.development_state().to_bytes());
+        let stored =
+            DevelopmentChainState::from_bytes(&chain.development_state().to_bytes().unwrap());
         let stored = stored.unwrap();
-        let edits = stored.account_edits_at_block(chain.head().number).unwrap();
+        let edits = stored.account_edits_at_block(chain.head().number).unwrap().unwrap();
         assert_eq!(edits.has_loaded_accounts, expected);
     }
 }

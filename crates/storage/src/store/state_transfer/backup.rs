@@ -33,7 +33,7 @@ use super::{
     StateTransferError, StateTransferPart, StateTransferPlan, StateTransferProgress,
     StateTransferRequest, StateTransferSource,
     backup_file::{BackupFileWriter, SourceGenesis},
-    for_each_base_value_range, for_each_part,
+    for_each_base_value_range, for_each_development_part_range, for_each_part,
 };
 use crate::{AtomicFileWriter, StorageError, datadir::DataDir};
 use alloy_primitives::B256;
@@ -261,8 +261,8 @@ impl BackupPartCopier<'_, '_> {
         self.copy_parts(StateTransferRequest::Blocks { from, base, last }, sink)
     }
 
-    /// Copies the stored upstream values, which only a forked chain has, the attachments, and then
-    /// the applied log position with its pool and settings.
+    /// Copies the stored upstream values, which only a forked chain has, the parts of a large
+    /// development state, the attachments, and then the log position with its pool and settings.
     fn copy_base_values_and_position(
         &mut self,
         genesis: B256,
@@ -270,6 +270,10 @@ impl BackupPartCopier<'_, '_> {
         sink: &mut BackupPartSink<'_>,
     ) -> Result<(), StateTransferError> {
         for_each_base_value_range(self.source, genesis, |part| Ok(sink(&part)?))?;
+        if let StateTransferPart::Position(position) = position {
+            let hashes = position.separate_development_parts()?;
+            for_each_development_part_range(self.source, hashes, |part| Ok(sink(&part)?))?;
+        }
         for attachment in self.attachments() {
             sink(&StateTransferPart::Attachment(attachment))?;
         }

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::{
     EncodedBlockRecord, PagePrefetcher, StorageError, Store,
+    chain::development_record::DevelopmentPartHold,
     datadir::{self, write_file_durably},
     state::shard::{
         block_diffs::{BlockStateDiff, StateDiffDirection},
@@ -40,6 +41,7 @@ const UNLOGGED_STATE_FILE_NAME: &str = "UNLOGGED";
 pub struct StateTransferDonor {
     store: Store,
     history_hold: HistoryRetentionGuard,
+    _development_hold: DevelopmentPartHold,
     part_bytes: usize,
     /// Number of block range responses whose state diffs are computed in one batch.
     batch_part_count: usize,
@@ -60,6 +62,7 @@ impl Store {
         StateTransferDonor {
             store: self.clone(),
             history_hold: self.suspend_pruning(),
+            _development_hold: self.database().chain.hold_development_parts(),
             part_bytes: STATE_TRANSFER_PART_BYTES,
             batch_part_count: 1,
             prepared_diffs: Mutex::default(),
@@ -161,7 +164,15 @@ impl StateTransferDonor {
                 *self.prepared_diffs.lock() = request.next_request(&part).map(|next| (next, diffs));
                 part
             }
-            StateTransferRequest::Position => StateTransferPart::Position(self.read_position()?),
+            StateTransferRequest::Position => {
+                StateTransferPart::Position(self.read_position(usize::MAX)?)
+            }
+            StateTransferRequest::PagedPosition => {
+                StateTransferPart::Position(self.read_position(self.part_bytes)?)
+            }
+            StateTransferRequest::DevelopmentParts(from) => StateTransferPart::DevelopmentParts(
+                self.store.database().chain.development_parts_from(&from, self.part_bytes)?,
+            ),
             StateTransferRequest::BaseValues(from) => {
                 let (values, next) =
                     self.store.database().chain.base_values(&from, self.part_bytes)?;
@@ -362,7 +373,12 @@ impl StateTransferDonor {
         Ok(diff)
     }
 
-    fn read_position(&self) -> Result<StateMachineMetadata, StorageError> {
+    /// Reads the position. It contains the development state's parts if they have at most
+    /// `part_bytes_max` bytes, so that release 0.9.0 can read the backups of most chains.
+    fn read_position(
+        &self,
+        part_bytes_max: usize,
+    ) -> Result<StateMachineMetadata, StateTransferError> {
         let database = self.store.database();
         let _writer = database.write_lock.lock();
         // Persist up to the applied position, which covers everything acknowledged to clients so
@@ -378,12 +394,18 @@ impl StateTransferDonor {
         let finality = *chain.finality.lock();
         let settings =
             serde_json::to_vec(&chain.read_settings()?).expect("settings are plain data");
+        let development = chain.read_development()?;
+        let development = if chain.development_parts_exceed(part_bytes_max)? {
+            development.to_bytes_without_stored_parts()?
+        } else {
+            development.to_bytes()?
+        };
         Ok(StateMachineMetadata {
             applied: meta.applied,
             head: meta.head,
             finality: (finality.safe, finality.finalized),
             settings: settings.into(),
-            development: Bytes::copy_from_slice(&chain.read_development()?.to_bytes()),
+            development: development.into(),
             pool: chain.read_pool()?.iter().map(|record| record.encode().into()).collect(),
         })
     }

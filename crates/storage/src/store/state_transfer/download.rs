@@ -12,7 +12,8 @@ use super::{
     BLOCK_HASH_WINDOW, BLOCK_PROGRESS_WEIGHT, BlockNumberAndHash, EncodedBlockRange,
     EncodedStateRange, StateKeyCursor, StateMachineMetadata, StateTransferError, StateTransferPart,
     StateTransferPlan, StateTransferProgress, StateTransferRequest, StateTransferSource,
-    TransferStore, for_each_base_value_range, for_each_part, unexpected_part_error,
+    TransferStore, for_each_base_value_range, for_each_development_part_range, for_each_part,
+    unexpected_part_error,
 };
 use crate::{
     EncodedBlockRecord, StorageError, Store,
@@ -342,11 +343,14 @@ impl StateDownload {
                 self.write_part(part)
             })?;
         }
+        let mut missing = position.separate_development_parts()?;
+        missing.retain(|hash| !self.chain.has_development_part(hash));
+        for_each_development_part_range(source, missing, |part| self.write_part(part))?;
         Ok(position)
     }
 
-    /// Writes the next downloaded range of the state, of the blocks, or of a fork's upstream
-    /// values.
+    /// Writes the next downloaded range of the state, of the blocks, of a fork's upstream values,
+    /// or of the development state's parts.
     pub fn write_part(&mut self, part: StateTransferPart) -> Result<(), StateTransferError> {
         // Leave disk space for the Raft log.
         disk_space::require_free_space(&self.generation.root, 2 * LEADER_FREE_DISK_BYTES_MIN)?;
@@ -365,6 +369,9 @@ impl StateDownload {
             (StateTransferPart::BaseValues(range), None) => {
                 Ok(self.chain.add_base_values(&range.values)?)
             }
+            (StateTransferPart::DevelopmentParts(parts), None) => {
+                Ok(self.chain.add_development_parts(&parts)?)
+            }
             _ => Err(unexpected_part_error().into()),
         }
     }
@@ -372,13 +379,29 @@ impl StateDownload {
     /// Completes the download with the source's position at its last block. If the result is
     /// dropped, the download can be resumed.
     pub fn finish(self, position: &StateMachineMetadata) -> Result<StagedGeneration, StorageError> {
+        let development = self.development_state(position)?;
+        self.finish_with_development(position, &development)
+    }
+
+    /// Returns a position's development state, which reads its old edits from this download.
+    pub(crate) fn development_state(
+        &self,
+        position: &StateMachineMetadata,
+    ) -> Result<DevelopmentChainState, StorageError> {
+        self.chain.decode_development(&position.development)
+    }
+
+    /// Like [`Self::finish`], with a development state in place of the position's.
+    pub(crate) fn finish_with_development(
+        self,
+        position: &StateMachineMetadata,
+        development: &DevelopmentChainState,
+    ) -> Result<StagedGeneration, StorageError> {
         if self.checkpoint.state.is_some() || self.last_block()? != position.head {
             return Err(unexpected_part_error());
         }
         let settings =
             StoredClusterSettings::from_json(&position.settings).map_err(invalid_part_error)?;
-        let development =
-            DevelopmentChainState::from_bytes(&position.development).map_err(invalid_part_error)?;
         let pool = position
             .pool
             .iter()
@@ -392,7 +415,7 @@ impl StateDownload {
         let (safe, finalized) = position.finality;
         *self.chain.finality.lock() = FinalityHashes { safe, finalized };
         let meta = self.chain_meta(position.head, position.applied.clone());
-        self.chain.write(&[], &effects, Some(&settings), Some(&development), &meta)?;
+        self.chain.write(&[], &effects, Some(&settings), Some(development), &meta)?;
         let Self { store, generation, new_genesis, chain, shards, .. } = self;
         drop((chain, shards));
         fail::fail_point!("install-loaded", |_| Err(StorageError::Injected {
@@ -442,7 +465,7 @@ impl StateDownload {
                 last_retained,
                 self.chain.block_hash(last_retained)?.ok_or_else(unexpected_part_error)?,
             );
-            self.chain.truncate(&[], None, &self.chain_meta(to, AppliedLogPosition::default()))?;
+            self.chain.truncate(&self.chain_meta(to, AppliedLogPosition::default()))?;
         }
         Ok(self.unwind_shards(self.last_block()?.max(base))?)
     }

@@ -3,9 +3,10 @@
 
 use crate::StorageError;
 use alloy_primitives::B256;
-use blockraft_primitives::{AppliedLogPosition, ForkBaseValue};
+use blockraft_primitives::{AppliedLogPosition, DevelopmentChainState, ForkBaseValue};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// The number and hash of a block.
 pub type BlockNumberAndHash = (u64, B256);
@@ -42,6 +43,11 @@ pub enum StateTransferRequest {
     BaseValues(B256),
     /// Requests the genesis. It is needed by a member that has missed the reset of a fork.
     Genesis,
+    /// Requests the position as [`Self::Position`] does, but a large development state comes
+    /// without its parts. Release 0.9.0 does not know this request or the next.
+    PagedPosition,
+    /// Requests the parts of the development state in the order of their hashes, from this one on.
+    DevelopmentParts(B256),
 }
 
 /// One piece of a state transfer: the response to a [`StateTransferRequest`], or a record in a
@@ -71,6 +77,9 @@ pub enum StateTransferPart {
     },
     /// A file that accompanies the chain. Only backups have it, before their position.
     Attachment(BackupAttachment),
+    /// Parts of the development state, such as the edits of old blocks, which a position names by
+    /// the hashes of their bytes. In a backup they precede the position.
+    DevelopmentParts(Vec<alloy_primitives::Bytes>),
 }
 
 /// A file that a backup carries beside the chain, such as the names of a devnet's contracts.
@@ -166,10 +175,18 @@ pub struct StateMachineMetadata {
     /// The cluster's replicated settings, as JSON.
     pub(crate) settings: Bytes,
     /// The state set by test RPC methods (such as `anvil_*`), encoded by
-    /// `DevelopmentChainState::to_bytes`.
+    /// `DevelopmentChainState::to_bytes`, or without its stored parts.
     pub(crate) development: Bytes,
     /// The pool's transactions, sorted by id and each encoded by `PoolTransactionRecord::encode`.
     pub(crate) pool: Vec<Bytes>,
+}
+
+impl StateMachineMetadata {
+    /// Returns the hashes of the development state's parts that this position does not contain.
+    pub(crate) fn separate_development_parts(&self) -> Result<BTreeSet<B256>, StorageError> {
+        DevelopmentChainState::parts_missing_from(&self.development)
+            .map_err(|error| StorageError::corrupt("the Raft log position", error.to_string()))
+    }
 }
 
 impl StateKeyCursor {
@@ -272,6 +289,7 @@ mod tests {
                 }),
                 "08016101cd",
             ),
+            (StateTransferPart::DevelopmentParts(vec![bytes.clone().into()]), "090101cd"),
             (StateTransferPart::Plan(plan), "02H01H020304"),
             (
                 StateTransferPart::State(EncodedStateRange { from, next, keys: 5, diff: bytes }),

@@ -20,13 +20,13 @@ use crate::{
         download::decode_diffs_above_base, unexpected_part_error,
     },
 };
-use alloy_primitives::B256;
+use alloy_primitives::{B256, keccak256};
 use blockraft_genesis::{ClusterGenesis, GenesisWorkspace};
 use blockraft_primitives::{
     DevelopmentChainState, PoolTransactionRecord, RaftLogPosition, StateDiff, StoredClusterSettings,
 };
 use blockraft_trie::{SubtrieRoot, assemble_state_root};
-use std::{fmt::Display, path::Path, sync::mpsc::Receiver};
+use std::{collections::BTreeSet, fmt::Display, path::Path, sync::mpsc::Receiver};
 
 /// The approximate memory of a changed slot. An account counts as two.
 const CHANGED_KEY_BYTES: usize = 75;
@@ -182,6 +182,8 @@ pub(super) struct BackupVerifier<'a> {
     /// The last block so far, and its state root.
     last_block: Option<(BlockNumberAndHash, B256)>,
     changes: MergedStateChanges,
+    /// The hashes of the development state's parts so far.
+    development_parts: BTreeSet<B256>,
     /// The head block according to the backup's final record, once that has been read.
     head: Option<BlockNumberAndHash>,
     /// The last applied log entry according to the backup's final record.
@@ -203,6 +205,7 @@ impl<'a> BackupVerifier<'a> {
             base_root: base.map(|genesis| genesis.header.state_root),
             last_block: None,
             changes: MergedStateChanges::new(0, buffer_bytes() / CHANGED_KEY_BYTES),
+            development_parts: BTreeSet::new(),
             head: None,
             applied: None,
         })
@@ -219,6 +222,10 @@ impl<'a> BackupVerifier<'a> {
             }
             (StateTransferPart::Blocks(range), None) => self.add_blocks(range),
             (StateTransferPart::BaseValues(_), None) => Ok(()),
+            (StateTransferPart::DevelopmentParts(parts), None) => {
+                self.development_parts.extend(parts.iter().map(keccak256));
+                Ok(())
+            }
             (StateTransferPart::Position(position), None) => self.add_position(position),
             _ => Err(unexpected_part_error()),
         }
@@ -290,6 +297,9 @@ impl<'a> BackupVerifier<'a> {
             genesis.settings(settings).map_err(invalid_position_error)?;
         }
         DevelopmentChainState::from_bytes(&position.development).map_err(invalid_position_error)?;
+        if !position.separate_development_parts()?.is_subset(&self.development_parts) {
+            return Err(unexpected_part_error());
+        }
         for record in &position.pool {
             PoolTransactionRecord::decode(record).map_err(invalid_position_error)?;
         }

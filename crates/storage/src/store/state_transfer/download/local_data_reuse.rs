@@ -136,11 +136,9 @@ impl TransferStore<'_> {
             (local_data_reuse == StateTransferReuseLevel::Blocks).then_some(StateKeyCursor::START);
         let download = self.open_download(StateDownloadCheckpoint { plan, state, keys: 0 })?;
         if download.last_block()? != last_reused {
-            download.chain.truncate(
-                &[],
-                None,
-                &download.chain_meta(last_reused, AppliedLogPosition::default()),
-            )?;
+            download
+                .chain
+                .truncate(&download.chain_meta(last_reused, AppliedLogPosition::default()))?;
         }
         download.unwind_shards(last_reused)?;
         download.save_checkpoint()?;
