@@ -79,6 +79,7 @@ impl NodeServices {
         let persister = BlockPersistenceHandle::start(&config, &chain)?;
         let persistence = &persister.persistence;
         let consensus = RaftService::start(&config, &chain, persistence, &spawner).await?;
+        chain.full_disk.enable(spawner.shutdown.clone());
         let (tasks, failures) =
             NodeTaskHandles::start(&config, &builder, persistence, &consensus, sources, &spawner);
         consensus.serve(tasks.monitor.clone(), Arc::new(PeerRequestRouter(tasks.clone())))?;

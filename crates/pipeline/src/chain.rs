@@ -22,6 +22,7 @@ pub use visible_position::startup_visible_position;
 
 use crate::{
     error::ChainError,
+    full_disk::FullDiskWait,
     observe::{block_timeline::TxLifecycleRecorder, remote_work_totals::WorkForPeersTotals},
     peers::request_deadline::InFlightLeaderWrites,
     threads::block_threads::BlockThreadPool,
@@ -89,6 +90,8 @@ pub struct ReplicatedChain {
     trie: HeadStateTrie,
     /// Stops the node once its state is found to differ from the chain's.
     pub divergence: StateDivergenceReporter,
+    /// Pauses the writes of an entry while the disk is full.
+    pub full_disk: Arc<FullDiskWait>,
     /// Selects applied blocks to compare with serial execution.
     pub audit: ExecutionAudit,
     /// Access to the upstream chain's state, if this chain is a fork.
@@ -117,7 +120,9 @@ pub fn open_chain(
     let thread_count =
         options.threads.unwrap_or_else(|| blockraft_storage::ResourceBudget::current().cores);
     let workers = Arc::new(BlockThreadPool::start(thread_count)?);
-    let trie = HeadStateTrie::open(store.clone(), workers.clone(), trie_memory_bytes)?;
+    let full_disk = Arc::new(FullDiskWait::default());
+    let trie =
+        HeadStateTrie::open(store.clone(), workers.clone(), full_disk.clone(), trie_memory_bytes)?;
     let chain = Arc::new(ReplicatedChain {
         pool: Arc::default(),
         local_options: options.local,
@@ -136,6 +141,7 @@ pub fn open_chain(
         trie,
         workers,
         divergence: StateDivergenceReporter::new(store.clone()),
+        full_disk,
         audit: ExecutionAudit::default(),
         fork_backend: RwLock::default(),
         next_fork_backend: Mutex::default(),
@@ -234,12 +240,14 @@ impl ReplicatedChain {
         self.install_store_and_fork_backend(staged)?;
         self.restart_base_fee_history();
         self.finality.send_replace(self.store.finality());
-        self.trie.reopen(&mut trie)?;
         let before = std::mem::replace(&mut *pool, self.load_stored_pool()?);
-        tracing::info!(block = self.store.head_number(), "snapshot installed");
         let executable = pool.content().into_values().flat_map(|sender| sender.executable);
         let arrived: Arc<[Transaction]> =
             executable.filter(|tx| before.get_by_hash(tx.tx_hash()).is_none()).collect();
+        drop(pool);
+
+        self.trie.reopen(&mut trie)?;
+        tracing::info!(block = self.store.head_number(), "snapshot installed");
         // Sending fails only if there are no subscribers.
         if !arrived.is_empty() {
             let _ = self.pending_transactions.send(arrived);

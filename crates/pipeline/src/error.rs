@@ -65,6 +65,9 @@ pub enum ChainError {
     /// An earlier failure left the trie partly updated.
     #[error("the state trie is not usable after an earlier failure: restart this node")]
     TriePoisoned,
+    /// The node has stopped while the trie was waiting for a write to a full disk.
+    #[error("the state trie is closed, because the node stops with a full disk")]
+    TrieClosed,
     /// A log record cannot be decoded.
     #[error("Raft log entry {index} cannot be read: {source}")]
     UndecodableLogEntry {

@@ -52,6 +52,7 @@ pub mod chain;
 pub mod clock;
 mod error;
 pub mod execute;
+mod full_disk;
 pub mod modes;
 pub mod observe;
 pub mod peers;
@@ -65,3 +66,4 @@ mod wait;
 
 pub use blocking_task::run_blocking_task;
 pub use error::ChainError;
+pub use full_disk::FullDiskWait;

@@ -206,8 +206,15 @@ impl PendingLogEntrySteps {
 
     /// Returns whether the entry unwinds the chain, or replaces its genesis.
     pub fn removes_blocks(&self) -> bool {
-        self.steps.iter().any(|step| {
-            matches!(step, LogEntryApplyStep::Unwind(_) | LogEntryApplyStep::ReplaceChain(_))
+        self.lowest_kept_block().is_some()
+    }
+
+    /// Returns the block to which the entry unwinds the chain; 0 if it replaces the genesis.
+    pub fn lowest_kept_block(&self) -> Option<u64> {
+        self.steps.iter().find_map(|step| match step {
+            LogEntryApplyStep::Unwind(unwind) => Some(unwind.target_header.number),
+            LogEntryApplyStep::ReplaceChain(_) => Some(0),
+            _ => None,
         })
     }
 

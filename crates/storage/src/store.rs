@@ -32,7 +32,7 @@ use crate::{
     StoreOptions, TransactionLocation,
     datadir::{
         DataDir, DataDirLock,
-        disk_space::{DiskSpace, disk_space},
+        disk_space::{DiskSpace, disk_space, require_free_space},
         system_resources::free_disk_bytes,
     },
     migrate,
@@ -149,7 +149,7 @@ pub struct Store {
 #[derive(Debug)]
 pub(crate) struct StoreInner {
     pub(crate) dir: DataDir,
-    /// The chain's genesis, without its accounts. [`Store::reset_to_new_genesis`] replaces it.
+    /// The chain's genesis, without its accounts. [`Store::install_generation`] replaces it.
     genesis: RwLock<Arc<ClusterGenesis>>,
     identity: NodeIdentity,
     options: StoreOptions,
@@ -322,22 +322,6 @@ impl Store {
         if let Some(development) = development {
             *self.inner.development.write() = development;
         }
-    }
-
-    /// Unwinds to block `to`, deleting all data that refers to later blocks, and then applies
-    /// `step`, which has no block. The result is visible immediately. If any unwound block was
-    /// persisted, the result is also on disk when this returns. Only the thread that calls
-    /// [`Self::apply`] may call this. Views of unwound blocks return
-    /// [`StateReadError::UnknownBlock`] afterwards.
-    ///
-    /// # Errors
-    /// [`StorageError::UnwindOutOfRange`] if block `to` does not exist or is older than the
-    /// retained history.
-    pub fn unwind(&self, to: u64, step: StateMachineUpdate) -> Result<(), StorageError> {
-        let development = step.dev_chain_state.clone();
-        self.database_with_log().unwind(to, step)?;
-        self.set_development_state(development);
-        Ok(())
     }
 
     /// Returns how much is applied but not yet persisted. The caller must stop applying when this
@@ -541,7 +525,7 @@ impl Store {
     pub fn dump_state(&self) -> Result<(Arc<Sealed<Header>>, MemoryState), StorageError> {
         let database = self.database();
         let mut state = MemoryState::default();
-        let _writer = database.write_lock.lock();
+        let _writer = database.lock_for_write()?;
         let head = loop {
             let (head, is_persisted) = {
                 let live = database.live_state.read();
@@ -634,6 +618,17 @@ impl Store {
             }
         }
         Ok(fullest)
+    }
+
+    /// Fails with an error that [is out of space](StorageError::is_out_of_space) unless the log,
+    /// the chain and each shard have `bytes` free on their disks.
+    pub fn require_free_space(&self, bytes: u64) -> Result<(), StorageError> {
+        let database = self.database();
+        let shards =
+            (0..database.shards.len()).map(|index| database.generation.shard_folder(index));
+        let mut folders =
+            shards.chain([self.dir().log_folder(), database.generation.chain_folder()]);
+        folders.try_for_each(|folder| require_free_space(&folder, bytes))
     }
 
     /// Returns the number of the last persisted block.

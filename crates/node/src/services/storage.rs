@@ -164,7 +164,7 @@ impl BlockPersistenceHandle {
         if config.storage.is_temporary {
             backlog_limit = backlog_limit.for_temporary_chain();
         }
-        let persistence = Arc::new(PersistenceService::new(backlog_limit));
+        let persistence = Arc::new(PersistenceService::new(backlog_limit, chain.full_disk.clone()));
         let (failure, failure_receiver) = oneshot::channel();
         let store = chain.store().clone();
         let running = persistence.clone();

@@ -2,13 +2,15 @@
 //! shard.
 
 use super::backlog_limit::PersistBacklogLimit;
-use crate::{clock::Stopwatch, error::ChainError, threads::lazy_thread_pool::start_thread_pool};
+use crate::{
+    clock::Stopwatch,
+    error::ChainError,
+    full_disk::{FULL_DISK_RETRY_DELAY, FullDiskWait},
+    threads::lazy_thread_pool::start_thread_pool,
+};
 use blockraft_storage::{PersistBacklog, Store};
 use parking_lot::{Condvar, Mutex};
-use std::{
-    sync::atomic::{AtomicBool, Ordering},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 /// How long applied blocks accumulate before they are written.
 const PERSIST_INTERVAL: Duration = Duration::from_millis(500);
@@ -26,8 +28,6 @@ const ROUNDS_WITHOUT_BLOCK_MAX: u32 = 10;
 const IDLE_PERSIST_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The number of empty blocks that are written without further delay.
 const IDLE_BLOCK_COUNT_MAX: usize = 32;
-/// Delay before a write is retried after the disk was full.
-const FULL_DISK_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The time without a large batch after which buffered state rows are written to their tables.
 /// Bursts of load that follow each other sooner share the buffers.
@@ -46,7 +46,7 @@ pub struct PersistenceService {
     request_signal: Condvar,
     /// Wakes the threads that wait for the backlog of unpersisted blocks to shrink.
     persisted_signal: Condvar,
-    is_disk_full: AtomicBool,
+    full_disk: Arc<FullDiskWait>,
 }
 
 /// Pending requests to the persister thread.
@@ -127,13 +127,13 @@ impl IdleWriteBackoff {
 
 impl PersistenceService {
     /// Creates the service that keeps the backlog within this limit.
-    pub fn new(backlog_limit: PersistBacklogLimit) -> Self {
+    pub fn new(backlog_limit: PersistBacklogLimit, full_disk: Arc<FullDiskWait>) -> Self {
         Self {
             backlog_limit,
             requests: Mutex::default(),
             request_signal: Condvar::new(),
             persisted_signal: Condvar::new(),
-            is_disk_full: AtomicBool::new(false),
+            full_disk,
         }
     }
 
@@ -151,6 +151,7 @@ impl PersistenceService {
         let running = Stopwatch::start();
         let mut draining = BufferDrainPolicy::default();
         let mut persisted_settings = store.settings();
+        let mut waiting = None;
         loop {
             let stopping = self.wait_for_request(PERSIST_INTERVAL);
             let is_buffering = store.buffer_usage().journal_bytes > 0;
@@ -197,7 +198,7 @@ impl PersistenceService {
                         "cannot persist the state because the disk is full; log processing \
                          is paused until you free disk space"
                     );
-                    self.set_disk_full(true);
+                    waiting.get_or_insert_with(|| self.full_disk.begin_waiting());
                     self.wait_for_stop(FULL_DISK_RETRY_DELAY);
                     continue;
                 }
@@ -212,7 +213,7 @@ impl PersistenceService {
             } else if backlog.block_count > 0 {
                 batching.record_write(since_last_write.elapsed());
             }
-            self.set_disk_full(false);
+            waiting = None;
             record_backlog(store.unpersisted_backlog());
             self.persisted_signal.notify_all();
             if stopping {
@@ -225,14 +226,9 @@ impl PersistenceService {
         self.backlog_limit
     }
 
-    fn set_disk_full(&self, is_full: bool) {
-        self.is_disk_full.store(is_full, Ordering::Relaxed);
-        metrics::gauge!("blockraft_storage_full").set(f64::from(u8::from(is_full)));
-    }
-
-    /// Returns whether the last write failed because the disk was full.
+    /// Returns whether the persister, or a write of the applying thread, waits for room.
     pub fn is_disk_full(&self) -> bool {
-        self.is_disk_full.load(Ordering::Relaxed)
+        self.full_disk.is_waiting()
     }
 
     /// Waits up to `timeout` for a request, and returns whether the persister must stop.

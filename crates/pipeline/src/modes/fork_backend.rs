@@ -83,20 +83,24 @@ impl ReplicatedChain {
 
         let removed = HeadHistory::read_last_blocks(self.store());
         let mut trie = self.trie().lock();
-        let mut pool = self.write_pool_after(&trie);
+        // The step changes no pool, so the old chain stays whole until the switch.
         let LogEntryStepEffects { storage_changes, entry_result, .. } =
-            restart.initial_update.apply(self, &mut pool);
-        self.store().reset_to_new_genesis(
-            restart.genesis,
-            storage_changes,
-            base.clone().map(|base| Arc::new(base) as _),
-        )?;
+            restart.initial_update.apply(self, &mut self.write_pool_after(&trie));
+        let new_chain = self.full_disk.retry(|| {
+            let reader = base.clone().map(|base| Arc::new(base) as _);
+            self.store().stage_new_genesis(&restart.genesis, storage_changes.clone(), reader)
+        })?;
+        self.full_disk.wait_for_room(self.store())?;
+
+        let mut pool = self.write_pool_after(&trie);
+        self.store().install_generation(new_chain)?;
         self.set_fork_backend(base);
         if let Some((old, unlogged)) = hand_over {
             old.switch_replication_to(unlogged);
         }
-        self.trie().reopen(&mut trie)?;
         *pool = self.load_stored_pool()?;
+        drop(pool);
+        self.trie().reopen(&mut trie)?;
         Ok((Some(ChainEvent::BlocksRemoved(removed)), entry_result))
     }
 }

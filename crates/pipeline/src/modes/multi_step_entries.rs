@@ -17,6 +17,11 @@ impl ReplicatedChain {
         mut steps: PendingLogEntrySteps,
         is_local_proposal: bool,
     ) -> Result<AppliedEntryResult, ChainError> {
+        // Readers wait during an unwind, so one that writes to the disk begins only with room.
+        if steps.lowest_kept_block().is_some_and(|to| to < self.store().persisted_head_number()) {
+            self.full_disk.wait_for_room(self.store())?;
+        }
+
         // Clients see a reorganization as one change, so its notifications wait for its last step.
         let head_change =
             if steps.is_reorg() { Some(self.store().begin_head_change()) } else { None };
@@ -113,14 +118,15 @@ impl ReplicatedChain {
             LogEntryApplyStep::AppendBlock(append) => return self.append_block(index, *append),
             LogEntryApplyStep::RestoreBlock(restore) => {
                 let head = self.store().head_number();
-                let root = self.simulated_state_root(head, restore.diff(), &|| false)?;
+                let simulate = || self.simulated_state_root(head, restore.diff(), &|| false);
+                let root = self.full_disk.retry(simulate)?;
                 return self.append_block(index, restore.with_state_root(root));
             }
             LogEntryApplyStep::Unwind(unwind) => return self.unwind_blocks(*unwind),
             LogEntryApplyStep::ReplaceChain(restart) => return self.restart_from_genesis(*restart),
             LogEntryApplyStep::StoreBaseValues(values) => {
                 if self.fork_backend().is_none_or(|backend| backend.matches_origin_tag(&values)) {
-                    self.store().add_fork_base_values(&values)?;
+                    self.full_disk.retry(|| self.store().add_fork_base_values(&values))?;
                 }
             }
             LogEntryApplyStep::SetFinality(finality) => self.store().set_finality(finality),
@@ -160,12 +166,17 @@ impl ReplicatedChain {
         let LogEntryStepEffects { storage_changes, chain_event, entry_result } =
             unwind.apply(self, &mut pool)?;
         if to < from {
-            self.store().unwind(to, storage_changes)?
+            self.store().begin_unwind(to, storage_changes)?
         } else {
             self.store().apply(storage_changes)
         }
         drop(pool);
 
+        // The trie stays locked, because it reads its evicted nodes from the shards.
+        if to < from {
+            let finished = self.full_disk.retry(|| self.store().finish_unwind());
+            finished.inspect_err(|error| trie.discard_after(error))?;
+        }
         if !is_trie_unwound {
             self.trie().reopen(&mut trie)?;
         }

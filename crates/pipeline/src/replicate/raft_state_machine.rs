@@ -103,6 +103,7 @@ impl ChainRaftApplication {
 
     /// Installs another member's state, and returns the index of the last log entry applied to it.
     fn replace_state(&self, state: VerifiedReplacementState) -> Result<u64, ChainError> {
+        self.chain.full_disk.wait_for_room(self.chain.store())?;
         let staged = state.prepare_install(&self.chain)?;
         let index = staged.store().applied_position().position.map_or(0, |position| position.index);
         self.chain.install_snapshot(staged)?;
@@ -138,7 +139,7 @@ impl ChainRaftApplication {
                 }
                 // The only member has no donor. A later member could apply the entry, so it must
                 // never replay this log.
-                store.transfers().mark_state_not_in_log()?;
+                self.chain.full_disk.retry(|| store.transfers().mark_state_not_in_log())?;
                 tracing::error!(
                     index, %error,
                     "ignored a request to roll the chain back further than the retained history; raise --history to \
@@ -147,6 +148,14 @@ impl ChainRaftApplication {
                 self.chain
                     .apply_blank_entry(AppliedLogPosition { position: Some(position), ..applied });
                 StateMachineResponse::default()
+            }
+            Err(error) if error.is_disk_full() && self.chain.full_disk.is_stopped() => {
+                tracing::warn!(
+                    index, %error,
+                    "the node stops while the disk is full; the next start will apply the rest of the log"
+                );
+                self.skipped_entries.skip(index);
+                return Ok(StateMachineResponse::default());
             }
             response => response?,
         };

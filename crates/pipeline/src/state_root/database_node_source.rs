@@ -5,7 +5,8 @@ use crate::{error::ChainError, prefetch::prefetch_changed_keys};
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::{Account, StateDiff, StateReadError};
 use blockraft_storage::{
-    HashedStateKey, StaleTrieKeys, TrieStore, TrieTableLock, TrieTableWrite, TrieWriteKind,
+    HashedStateKey, StaleTrieKeys, StorageError, TrieStore, TrieTableLock, TrieTableWrite,
+    TrieWriteKind,
 };
 use blockraft_trie::{
     BuiltSubtrie, TrieBranchTableUpdate, TrieError, TrieMemoryBudget, TrieNodeSource, TriePath,
@@ -194,16 +195,23 @@ pub(super) struct TrieRecordWriter<'a> {
     table: &'a TrieTableLock<'a>,
     /// The buffered writes and their total number of records.
     batch: Mutex<(Vec<TrieTableWrite>, usize)>,
+    /// The failure of a write. None follows it, because a marker would cover the lost records.
+    error: Mutex<Option<StorageError>>,
 }
 
 impl<'a> TrieRecordWriter<'a> {
     pub(super) fn new(table: &'a TrieTableLock<'a>) -> Self {
-        Self { table, batch: Mutex::default() }
+        Self { table, batch: Mutex::default(), error: Mutex::default() }
     }
 
     /// Writes the buffered trie records to the trie table.
     pub(super) fn finish(self) -> Result<(), ChainError> {
         Ok(self.table.write(&self.batch.into_inner().0)?)
+    }
+
+    /// Returns the failure of a write, which the trie reports only as text.
+    pub(super) fn take_error(&self) -> Option<ChainError> {
+        self.error.lock().take().map(ChainError::Storage)
     }
 
     fn add(&self, update: TrieBranchTableUpdate, kind: TrieWriteKind) -> Result<(), TrieError> {
@@ -214,7 +222,11 @@ impl<'a> TrieRecordWriter<'a> {
             return Ok(());
         }
         let (writes, _) = std::mem::take(&mut *batch);
-        self.table.write(&writes).map_err(|error| TrieError::SourceFailed(error.to_string()))
+        let mut failure = self.error.lock();
+        if failure.is_none() {
+            *failure = self.table.write(&writes).err();
+        }
+        failure.as_ref().map_or(Ok(()), |error| Err(TrieError::SourceFailed(error.to_string())))
     }
 }
 

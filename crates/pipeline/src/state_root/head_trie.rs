@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     error::ChainError,
+    full_disk::FullDiskWait,
     threads::{block_threads::BlockThreadPool, lazy_thread_pool::LazyThreadPool},
 };
 use alloy_consensus::Header;
@@ -32,6 +33,7 @@ pub struct HeadStateTrie {
     pub(crate) store: Store,
     /// The thread pool for block production.
     workers: Arc<BlockThreadPool>,
+    pub(super) full_disk: Arc<FullDiskWait>,
     /// The trie's memory limit.
     pub(crate) memory_bytes_max: usize,
     /// The trie and its state. This lock is acquired before the pool's.
@@ -63,6 +65,8 @@ enum HeadTrieAvailability {
     Leased(u64),
     /// The trie's content is unknown after a failure.
     Invalidated,
+    /// The node has stopped while it was waiting for room on the disk.
+    Closed,
 }
 
 /// Maximum number of changed keys that are hashed on the calling thread, because that is faster
@@ -109,6 +113,7 @@ impl HeadStateTrieHolder {
             HeadTrieAvailability::Available(trie) => Ok(trie),
             HeadTrieAvailability::Leased(_) => unreachable!("a lease is waited for"),
             HeadTrieAvailability::Invalidated => Err(ChainError::TriePoisoned),
+            HeadTrieAvailability::Closed => Err(ChainError::TrieClosed),
         }
     }
 
@@ -130,13 +135,22 @@ impl HeadStateTrieHolder {
                 self.maintenance.is_due(trie.touched_key_count(), head)
             }
             HeadTrieAvailability::Leased(keys) => self.maintenance.is_due(*keys, head),
-            HeadTrieAvailability::Invalidated => false,
+            HeadTrieAvailability::Invalidated | HeadTrieAvailability::Closed => false,
         }
     }
 
     /// Marks the trie's content as unknown.
     pub(crate) fn invalidate(&mut self) {
         self.content = HeadTrieAvailability::Invalidated;
+    }
+
+    /// Discards the trie after a failure. A full disk does not count as a wrong state.
+    pub(crate) fn discard_after(&mut self, error: &ChainError) {
+        self.content = if error.is_disk_full() {
+            HeadTrieAvailability::Closed
+        } else {
+            HeadTrieAvailability::Invalidated
+        };
     }
 
     /// Records that an unapplied block's changes were written to the trie.
@@ -229,12 +243,14 @@ impl HeadStateTrie {
     pub(crate) fn open(
         store: Store,
         workers: Arc<BlockThreadPool>,
+        full_disk: Arc<FullDiskWait>,
         memory_bytes_max: usize,
     ) -> Result<Self, ChainError> {
         let (trie, maintenance) = open_state_trie(&store, memory_bytes_max)?;
         Ok(Self {
             store,
             workers,
+            full_disk,
             memory_bytes_max,
             slot: Mutex::new(HeadStateTrieHolder::new(trie, maintenance)),
             lease_returned: Condvar::new(),
@@ -412,17 +428,19 @@ impl HeadStateTrie {
         Ok((number, hash, cell.trie()?.subtrie_roots()))
     }
 
-    /// Persists all applied blocks and reloads the trie from disk.
+    /// Persists all applied blocks and reloads the trie from disk. It waits while the disk is full.
     pub(crate) fn reopen(&self, cell: &mut HeadStateTrieHolder) -> Result<(), ChainError> {
         // Free the old trie before loading the new one.
         cell.invalidate();
         self.historical_tries.clear();
-        while self.store.unpersisted_backlog().block_count > 0 {
-            self.store.persist()?;
-        }
         metrics::counter!("blockraft_trie_reopens_total").increment(1);
-        let (trie, maintenance) =
-            self.workers.install(|| open_state_trie(&self.store, self.memory_bytes_max))?;
+        let opened = self.full_disk.retry(|| {
+            while self.store.unpersisted_backlog().block_count > 0 {
+                self.store.persist()?;
+            }
+            self.workers.install(|| open_state_trie(&self.store, self.memory_bytes_max))
+        });
+        let (trie, maintenance) = opened.inspect_err(|error| cell.discard_after(error))?;
         *cell = HeadStateTrieHolder::new(trie, maintenance);
         Ok(())
     }
@@ -511,10 +529,7 @@ impl HeadStateTrie {
         }
         let reverted = cell.unapplied_changes.split_off(retained_count);
         let undone = self.undo_diffs(cell, &reverted);
-        if undone.is_err() {
-            cell.invalidate();
-        }
-        undone
+        undone.inspect_err(|error| cell.discard_after(error))
     }
 
     /// Undoes the `reverted` diffs, which lie on top of the unapplied blocks that remain in the

@@ -98,8 +98,8 @@ fn load_all_partitions(
         }
         Ok(built)
     };
-    let partitions: Vec<_> =
-        (0..=u8::MAX).into_par_iter().map(load).collect::<Result<_, ChainError>>()?;
+    let partitions: Result<Vec<_>, ChainError> = (0..=u8::MAX).into_par_iter().map(load).collect();
+    let partitions = partitions.map_err(|error| writer.take_error().unwrap_or(error))?;
     writer.finish()?;
     tracing::debug!(
         block = head.number,

@@ -57,7 +57,9 @@ impl HeadTrieFixture {
         let store = Store::open_with_options(self.dir.path(), self.options).unwrap();
         self.reference_tries.truncate(store.head_number() as usize + 1);
         let workers = Arc::new(crate::threads::block_threads::BlockThreadPool::start(2).unwrap());
-        self.head = Some(HeadStateTrie::open(store, workers, self.memory_bytes_max).unwrap());
+        self.head = Some(
+            HeadStateTrie::open(store, workers, Arc::default(), self.memory_bytes_max).unwrap(),
+        );
         self.store().trie_store().read_count()
     }
 

@@ -17,6 +17,7 @@ use std::{path::Path, sync::Arc};
 mod block_limits;
 mod development;
 mod execution_audit;
+mod full_disk;
 mod instant_blocks;
 mod large_blocks;
 mod rejected_entries;

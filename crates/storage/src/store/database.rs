@@ -20,6 +20,7 @@ use crate::{
     },
 };
 use alloy_consensus::{Header, Sealed};
+use alloy_eips::BlockNumHash;
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, map::U256Set};
 use blockraft_genesis::ClusterGenesis;
 use blockraft_primitives::{
@@ -55,8 +56,8 @@ pub(crate) struct GenerationDatabase {
     /// The oldest block whose state every shard has.
     pub(crate) oldest_state_block: AtomicU64,
     /// The lock that is held while the MDBX environments are written, and while they must all stay
-    /// at the same block.
-    pub(crate) write_lock: Mutex<()>,
+    /// at the same block. It guards the block to which an unwind has yet to bring the disk.
+    pub(crate) write_lock: Mutex<Option<BlockNumHash>>,
     /// Records past unwinds, so that views can detect that their block was removed.
     pub(crate) unwind_tracker: ChainUnwindTracker,
     pub(super) head_values: HeadValueCache,

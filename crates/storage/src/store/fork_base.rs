@@ -3,6 +3,7 @@
 use super::{
     Store, StoreInner,
     database::{ForkBaseReader, GenerationDatabase},
+    state_transfer::StagedGeneration,
 };
 use crate::{StateMachineUpdate, StateView, StorageError, datadir::DataDir};
 use alloy_primitives::{Address, B256, Bytes};
@@ -71,24 +72,24 @@ impl Store {
         self.database().fork_base.set(ForkBaseReader(base)).expect("a chain has one base");
     }
 
-    /// Replaces the chain with a new one that starts at `genesis`, and applies `step` to it. Only
-    /// the thread that calls [`Self::apply`] may call this. In a durable directory, the genesis
-    /// file and the chain are replaced atomically, even across a crash.
-    pub fn reset_to_new_genesis(
+    /// Creates a new chain that starts at `genesis`, and applies `step` to it. Only the thread that
+    /// calls [`Self::apply`] may call this, and a failed call may be repeated. In a durable
+    /// directory, [`Self::install_generation`] then replaces the genesis file with the chain.
+    pub fn stage_new_genesis(
         &self,
-        genesis: ClusterGenesis,
+        genesis: &ClusterGenesis,
         step: StateMachineUpdate,
         base: Option<Arc<dyn StateReader>>,
-    ) -> Result<(), StorageError> {
+    ) -> Result<StagedGeneration, StorageError> {
         let inner = &self.inner;
         self.transfers().discard_download()?;
         // The next number is skipped, because a state transfer may be writing or removing that
         // generation on another thread.
         let generation = inner.dir.generation(self.next_generation().number + 1);
         generation.remove()?;
-        GenerationDatabase::create(&generation, &genesis, inner.options)?;
+        GenerationDatabase::create(&generation, genesis, inner.options)?;
         if inner.options.is_durable {
-            DataDir::new(&generation.root).write_genesis(&genesis)?;
+            DataDir::new(&generation.root).write_genesis(genesis)?;
         }
         let genesis = Arc::new(genesis.without_accounts());
         let mut database = GenerationDatabase::open(
@@ -101,6 +102,6 @@ impl Store {
         let memory_bytes = step.memory_bytes(&self.development_state());
         database.apply(step, memory_bytes);
         database.persist()?;
-        self.install_generation(self.stage_database(database, genesis)?)
+        self.stage_database(database, genesis)
     }
 }

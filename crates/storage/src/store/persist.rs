@@ -36,7 +36,7 @@ impl GenerationDatabase {
     /// Writes a bounded batch of applied state machine steps to disk. See
     /// [`crate::Store::persist`].
     pub(crate) fn persist(&self) -> Result<PersistReport, StorageError> {
-        let _writer = self.write_lock.lock();
+        let _writer = self.lock_for_write()?;
         let report = self.persist_locked()?;
         self.write_trie_flushes()?;
         Ok(report)
@@ -45,7 +45,7 @@ impl GenerationDatabase {
     /// Writes the applied state machine steps up to the last block to disk. See
     /// [`crate::Store::persist_blocks`].
     pub(crate) fn persist_blocks(&self) -> Result<PersistReport, StorageError> {
-        let _writer = self.write_lock.lock();
+        let _writer = self.lock_for_write()?;
         let mut steps = self.next_persist_batch();
         // Stop at the last block unless the batch is full, which keeps the queue bounded.
         if steps.len() < PERSIST_STEPS_MAX {
@@ -57,8 +57,8 @@ impl GenerationDatabase {
         Ok(report)
     }
 
-    /// Writes a bounded batch of applied state machine steps to disk. The caller must hold
-    /// [`Self::write_lock`].
+    /// Writes a bounded batch of applied state machine steps to disk. The caller must hold the
+    /// guard of [`Self::lock_for_write`].
     pub(crate) fn persist_locked(&self) -> Result<PersistReport, StorageError> {
         self.write_steps(&self.next_persist_batch())
     }
@@ -66,7 +66,7 @@ impl GenerationDatabase {
     /// Writes a bounded range of each shard's buffered rows to their tables. See
     /// [`crate::Store::sweep_buffers`].
     pub(crate) fn sweep_buffers(&self) -> Result<(), StorageError> {
-        let _writer = self.write_lock.lock();
+        let _writer = self.lock_for_write()?;
         for shard in self.shards.iter().filter(|shard| shard.buffer_usage().journal_bytes > 0) {
             shard.sweep_buffers()?;
             shard.env().sync()?;
@@ -127,7 +127,7 @@ impl GenerationDatabase {
         let development = steps.iter().rev().find_map(|step| step.dev_chain_state.as_deref());
         let meta = ChainMeta { head, applied: last.applied_position.clone(), ..durable };
 
-        let oldest = self.write_shards(&diffs, key_count, head, durable.head.0)?;
+        self.write_shards(&diffs, key_count, head, durable.head.0)?;
         fail::fail_point!("persist-shards-synced", |_| Err(StorageError::Injected {
             point: "persist-shards-synced"
         }));
@@ -140,7 +140,7 @@ impl GenerationDatabase {
             block_count: blocks.len(),
             key_count,
         };
-        self.evict_persisted(steps, meta, oldest);
+        self.evict_persisted(steps, meta);
         Ok(persisted)
     }
 
@@ -161,19 +161,18 @@ impl GenerationDatabase {
             .collect()
     }
 
-    /// Writes the diffs up to `head` to all shards and syncs them. Returns the oldest block whose
-    /// state they have afterwards.
+    /// Writes the diffs up to `head` to all shards and syncs them.
     fn write_shards(
         &self,
         diffs: &[(u64, &StateDiff)],
         key_count: usize,
         head: (u64, alloy_primitives::B256),
         durable_head: u64,
-    ) -> Result<u64, StorageError> {
-        let mut oldest_block = self.oldest_state_block();
+    ) -> Result<(), StorageError> {
         if diffs.is_empty() {
-            return Ok(oldest_block);
+            return Ok(());
         }
+        let mut oldest_block = self.oldest_state_block();
         let (number, hash) = head;
         // Keep the history that is needed to unwind to the persisted head.
         let retention_start =
@@ -202,13 +201,14 @@ impl GenerationDatabase {
         let shards = self.shards.par_iter().zip(work).with_min_len(shards_per_task);
         let written = shards.map(|(shard, work)| write_shard(shard, work, target, plan));
         // Let every write finish, even if one fails.
-        written.collect::<Vec<_>>().into_iter().collect::<Result<(), _>>()?;
-        Ok(oldest_block)
+        let results: Vec<_> = written.collect();
+        // A shard may have pruned its history although this write or the chain's fails.
+        self.oldest_state_block.fetch_max(oldest_block, Ordering::AcqRel);
+        results.into_iter().collect()
     }
 
     /// Evicts the blocks and state changes that have been written to disk from memory.
-    fn evict_persisted(&self, steps: &[Arc<StateMachineUpdate>], meta: ChainMeta, oldest: u64) {
-        self.oldest_state_block.fetch_max(oldest, Ordering::AcqRel);
+    fn evict_persisted(&self, steps: &[Arc<StateMachineUpdate>], meta: ChainMeta) {
         self.live_state.write().remove_steps(..steps.len());
         // Drop overlay entries at or below the persisted head. Each is removed by the first of
         // these blocks that touches it.

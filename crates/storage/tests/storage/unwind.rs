@@ -1,6 +1,6 @@
 //! Tests that after an unwind, the store reads as if the unwound blocks had never been applied.
 
-use crate::common::{ModelChain, addresses, options};
+use crate::common::{ModelChain, addresses, options, passes_in_own_process};
 use blockraft_primitives::{
     AppliedLogPosition, PoolAdmissionId, RaftLogPosition, StateReadError, StateReader,
     StoredPoolChange,
@@ -176,5 +176,69 @@ fn shared_reads_match_their_block_after_any_three_changes_of_the_store() {
         for number in [chain.head(), chain.head() - 1, chain.head()] {
             chain.check_state(&store.state_view(number).unwrap().with_shared_reads(), number);
         }
+    }
+}
+
+#[test]
+fn unwind_removes_blocks_that_a_failed_write_has_left_in_the_shards() {
+    if passes_in_own_process() {
+        return;
+    }
+    for (point, to) in
+        [("persist-shard-written", 4), ("persist-shards-synced", 3), ("persist-shards-synced", 1)]
+    {
+        let mut chain = ModelChain::new(12, 4);
+        let datadir = tempfile::tempdir().unwrap();
+        chain.init(datadir.path());
+        let store = Store::open_with_options(datadir.path(), options(HISTORY)).unwrap();
+        (0..3).for_each(|_| store.apply(chain.extend()));
+        store.persist().unwrap();
+        (0..5).for_each(|_| store.apply(chain.extend()));
+        fail::cfg(point, "return").unwrap();
+        store.persist().unwrap_err();
+        fail::remove(point);
+
+        let pool_changes = unwind_model(&mut chain, to);
+        let step = StateMachineUpdate::applied_position_only(position(&chain, 1000));
+        store.unwind(to, StateMachineUpdate { pool_changes, ..step }).unwrap();
+        (0..2).for_each(|_| chain.extend_after_unwind(&store));
+        store.persist().unwrap();
+        chain.check_store(&store, 0);
+        chain.check_flat_state(&store, to + 2);
+    }
+}
+
+#[test]
+fn failed_unwind_stays_visible_and_is_completed_by_the_next_write() {
+    if passes_in_own_process() {
+        return;
+    }
+    for point in ["blocks-files-written", "unwind-chain-written", "persist-shard-before-commit"] {
+        let mut chain = ModelChain::new(13, 4);
+        let datadir = tempfile::tempdir().unwrap();
+        chain.init(datadir.path());
+        let store = Store::open_with_options(datadir.path(), options(HISTORY)).unwrap();
+        (0..6).for_each(|_| store.apply(chain.extend()));
+        store.persist().unwrap();
+        (0..2).for_each(|_| store.apply(chain.extend()));
+
+        let pool_changes = unwind_model(&mut chain, 2);
+        let applied = position(&chain, 1000);
+        let step = StateMachineUpdate::applied_position_only(applied.clone());
+        store.begin_unwind(2, StateMachineUpdate { pool_changes, ..step }).unwrap();
+        fail::cfg(point, "return").unwrap();
+        assert!(matches!(store.finish_unwind(), Err(StorageError::Injected { .. })), "{point}");
+        fail::remove(point);
+        chain.check_store(&store, 0);
+
+        store.persist().unwrap();
+        assert_eq!(store.persisted_position(), applied);
+        assert_eq!(store.pool_records().unwrap(), chain.pools[2]);
+        chain.check_flat_state(&store, 2);
+        chain.extend_after_unwind(&store);
+        store.persist().unwrap();
+        drop(store);
+        let store = Store::open_with_options(datadir.path(), options(HISTORY)).unwrap();
+        chain.check_store(&store, 0);
     }
 }

@@ -380,7 +380,7 @@ impl StateTransferDonor {
         part_bytes_max: usize,
     ) -> Result<StateMachineMetadata, StateTransferError> {
         let database = self.store.database();
-        let _writer = database.write_lock.lock();
+        let _writer = database.lock_for_write()?;
         // Persist up to the applied position, which covers everything acknowledged to clients so
         // far.
         let applied = database.live_state.read().applied.position;

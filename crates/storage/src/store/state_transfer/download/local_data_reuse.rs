@@ -185,7 +185,7 @@ impl TransferStore<'_> {
         let (number, hash) = last_reused;
         let database = self.store.database();
         let next = self.store.next_generation();
-        let writer = database.write_lock.lock();
+        let writer = database.lock_for_write()?;
         let has_states = reuse == StateTransferReuseLevel::State;
         if database.chain.block_hash(number)? != Some(hash)
             || (has_states && number < database.oldest_state_block())
