@@ -143,12 +143,8 @@ impl HeadHistory {
     }
 
     /// Records that the entry at `log_index` has removed blocks, which made `head` the head.
-    pub fn record_unwind(&self, log_index: u64, head: BlockNumHash, removed: &[Arc<SealedBlock>]) {
-        self.record_partial_unwind(log_index, head, 0..0, removed);
-    }
-
-    /// Records an unwind that has also removed the `unread` blocks, which precede `removed`.
-    pub fn record_partial_unwind(
+    /// The `unread` blocks precede `removed`.
+    pub fn record_unwind(
         &self,
         log_index: u64,
         head: BlockNumHash,

@@ -370,6 +370,9 @@ pub const DEVELOPMENT_HEAD_EDIT_BYTES_MAX: usize =
 pub const ACCOUNT_EDIT_ENTRY_TARGET_BYTES: usize = 4 * 1024 * 1024;
 /// Maximum number of blocks that a development RPC method may unwind. At the limit: refuses.
 pub const DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX: u64 = STATE_HISTORY_BLOCK_COUNT_DEFAULT;
+/// Maximum memory of the blocks that a development RPC method unwinds and reports to clients, in
+/// bytes. Older ones are unwound unread, which ends subscriptions to logs. At the limit: continues.
+pub const DEVELOPMENT_UNWOUND_BLOCK_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Maximum number of payments that the faucet makes at once, to all callers together. At the limit:
 /// refuses.
 pub const FAUCET_PAYMENT_BURST_MAX: u64 = 30;

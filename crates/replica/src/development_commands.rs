@@ -16,7 +16,10 @@ use blockraft_primitives::{
     DevelopmentCommandOutcome, DevelopmentControlChange, DevelopmentControls, LoadId,
     RaftLogPosition, SettingsChange, SettingsEntryContent, SettingsLogEntry, StateReadError,
     StateReader, StoredClusterSettings, Transaction, account_edits_to_diff,
-    limits::{DEVELOPMENT_MINED_BLOCK_COUNT_MAX, DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX},
+    limits::{
+        DEVELOPMENT_MINED_BLOCK_COUNT_MAX, DEVELOPMENT_UNWOUND_BLOCK_BYTES_MAX,
+        DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX,
+    },
 };
 use std::sync::Arc;
 
@@ -394,7 +397,9 @@ impl<C: ChainView> DevelopmentCommandContext<'_, C> {
         }
         after.oldest_unwindable_block = self.oldest_unwindable_block;
         after.load_head_edits(target_number)?;
-        let mut unwind = UnwindChainStep::new(self.chain, self.position, target)?;
+        // Only notifications need the blocks.
+        let bytes_max = DEVELOPMENT_UNWOUND_BLOCK_BYTES_MAX;
+        let mut unwind = UnwindChainStep::new(self.chain, self.position, target, bytes_max)?;
         unwind.restored_state = Some((after, pooled));
         unwind.result =
             Some(development_command_result(self.position, DevelopmentCommandOutcome::Done));

@@ -16,7 +16,7 @@ use blockraft_primitives::{
     DevelopmentCommandOutcome, DevelopmentCommandResponse, ExecutedPayloadLogEntry, FinalityHashes,
     ForkBaseValue, InstantBlockLogEntry, PayloadBuildRequest, PoolAdmissionId, RaftLogPosition,
     SealedBlock, StateDiff, StateMachineUpdate, StateReadError, StoredClusterSettings,
-    StoredPoolChange, SubmittedPayload, Transaction, TxAdmissionBatch,
+    StoredPoolChange, SubmittedPayload, Transaction, TxAdmissionBatch, block_body_memory_bytes,
 };
 use blockraft_txpool::{TransactionPool, TxAdmissionRules};
 use std::sync::Arc;
@@ -386,7 +386,7 @@ pub struct UnwindChainStep {
     /// The header of the block that becomes the head.
     pub target_header: Sealed<Header>,
     position: RaftLogPosition,
-    /// The blocks above the target, oldest first.
+    /// The blocks above the target, or the last of them, oldest first.
     removed_blocks: Vec<Arc<SealedBlock>>,
     /// The development state and the pool that a test RPC method (such as `evm_revert`) restores.
     /// Without them, the transactions of the removed blocks return to the pool.
@@ -396,7 +396,8 @@ pub struct UnwindChainStep {
 }
 
 impl UnwindChainStep {
-    /// Creates the step that unwinds the chain to `target`, and reads the blocks above that block.
+    /// Creates the step that unwinds the chain to `target`, and reads the last blocks above that
+    /// block, up to `bytes_max` of memory.
     ///
     /// # Errors
     /// [`StateReadError::Pruned`] if this member no longer has the target's state or one of the
@@ -405,11 +406,20 @@ impl UnwindChainStep {
         chain: &impl ChainView,
         position: RaftLogPosition,
         target_header: Sealed<Header>,
+        bytes_max: usize,
     ) -> Result<Self, StateReadError> {
         chain.state_at(target_header.number, None)?;
-        let above = target_header.number + 1..=chain.head().number;
-        let removed_blocks = above.filter_map(|number| chain.block(number).transpose());
-        let removed_blocks = removed_blocks.collect::<Result<_, _>>()?;
+        let mut removed_blocks = Vec::new();
+        let mut bytes = 0;
+        for number in (target_header.number + 1..=chain.head().number).rev() {
+            let Some(block) = chain.block(number)? else { continue };
+            bytes += block_body_memory_bytes(&block.transactions, &block.receipts);
+            if bytes > bytes_max {
+                break;
+            }
+            removed_blocks.push(block);
+        }
+        removed_blocks.reverse();
         Ok(Self { target_header, position, removed_blocks, restored_state: None, result: None })
     }
 

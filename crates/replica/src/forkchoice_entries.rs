@@ -58,7 +58,8 @@ pub(crate) fn new_head_entry_steps(
     let first = reached.map_or(0, |reached| reached + 1);
     let count = payloads.len();
     if reached.is_none() && target.number < head.number {
-        let mut unwind = UnwindChainStep::new(chain, position, target)?;
+        // The transactions of all blocks return to the pool.
+        let mut unwind = UnwindChainStep::new(chain, position, target, usize::MAX)?;
         unwind.result =
             (count == 0).then_some(AppliedEntryResult::Accepted { index: position.index });
         steps.push(LogEntryApplyStep::Unwind(Box::new(unwind)));

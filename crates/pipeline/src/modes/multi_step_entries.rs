@@ -28,7 +28,7 @@ impl ReplicatedChain {
         let _replacement = steps.removes_blocks().then(|| self.head_history.begin_replacement());
         let mut events = Vec::new();
         let mut unwound_to = None;
-        let mut replaced_numbers = None;
+        let mut replaced_numbers = 0..0;
 
         let result = loop {
             let step = steps.next_step(self)?;
@@ -36,11 +36,13 @@ impl ReplicatedChain {
                 step,
                 LogEntryApplyStep::AppendBlock(_) | LogEntryApplyStep::RestoreBlock(_)
             );
-            let unwinds =
-                matches!(step, LogEntryApplyStep::Unwind(_) | LogEntryApplyStep::ReplaceChain(_));
-            if matches!(step, LogEntryApplyStep::ReplaceChain(_)) {
-                replaced_numbers =
-                    Some(self.store().genesis().header.number + 1..self.store().head_number() + 1);
+            let kept_head = match &step {
+                LogEntryApplyStep::Unwind(unwind) => Some(unwind.target_header.number),
+                LogEntryApplyStep::ReplaceChain(_) => Some(self.store().genesis().header.number),
+                _ => None,
+            };
+            if let Some(kept_head) = kept_head {
+                replaced_numbers = kept_head + 1..self.store().head_number() + 1;
             }
 
             // A block advances the position later, so that reads do not wait for its state root.
@@ -49,7 +51,7 @@ impl ReplicatedChain {
             }
 
             let (event, result) = self.run_step(index, step)?;
-            if unwinds {
+            if kept_head.is_some() {
                 let head = self.store().head_arc();
                 let is_genesis = head.number == self.store().genesis().header.number;
                 if is_genesis || self.base_fee_history.lock().levels_after(head.number).is_none() {
@@ -87,25 +89,22 @@ impl ReplicatedChain {
         Ok(result)
     }
 
-    /// Records an unwind for filters and subscriptions. `replaced_numbers` are the blocks of a
-    /// chain that was replaced as a whole, of which the events hold only the last.
+    /// Records an unwind for filters and subscriptions. `replaced_numbers` are the unwound blocks,
+    /// of which the events may hold only the last.
     fn record_unwind(
         &self,
         index: u64,
         head: BlockNumHash,
-        replaced_numbers: Option<Range<u64>>,
+        replaced_numbers: Range<u64>,
         events: &[ChainEvent],
     ) {
         let removed = events.iter().find_map(|event| match event {
             ChainEvent::BlocksRemoved(blocks) => Some(blocks.as_slice()),
             _ => None,
         });
-        if let Some((numbers, removed)) = replaced_numbers.zip(removed) {
-            let unread = numbers.start..numbers.end - removed.len() as u64;
-            self.head_history.record_partial_unwind(index, head, unread, removed);
-        } else {
-            self.head_history.record_unwind(index, head, removed.unwrap_or_default());
-        }
+        let removed = removed.unwrap_or_default();
+        let unread = replaced_numbers.start..replaced_numbers.end - removed.len() as u64;
+        self.head_history.record_unwind(index, head, unread, removed);
     }
 
     fn run_step(

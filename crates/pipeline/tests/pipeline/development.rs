@@ -5,12 +5,14 @@ use super::{
     CONTRACT_INIT_CODE, CONTRACT_RUNTIME_CODE, CREATE2_DEPLOYER, ChainTestHarness,
     execution_audit::verdict, open_test_chain, root_from_scratch,
 };
-use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
+use alloy_primitives::{Address, B256, Bytes, Sealable, U256, keccak256};
+use blockraft_api::HeadChange;
 use blockraft_pipeline::chain::{ExecutionAuditMode, ReplicatedChain};
 use blockraft_primitives::{
-    AccountEdit, ClusterVersion, DevCommandLogEntry, DevelopmentChainState,
+    AccountEdit, ClusterVersion, CommittedBlock, DevCommandLogEntry, DevelopmentChainState,
     DevelopmentCommand as Command, DevelopmentCommandOutcome, DevelopmentControlChange, LogEntry,
-    SettingsEntryContent, SettingsLogEntry, StateReader, TxAdmissionBatch,
+    SealedBlock, SettingsEntryContent, SettingsLogEntry, StateMachineUpdate, StateReader,
+    TxAdmissionBatch, limits::DEVELOPMENT_UNWOUND_BLOCK_BYTES_MAX,
 };
 use blockraft_replica::{AppliedEntryResult, BlockAuditVerdict};
 use blockraft_storage::{SegmentSealPolicy, Store, StoreOptions};
@@ -298,4 +300,40 @@ fn revert_beyond_the_leaders_history_is_rejected_regardless_of_follower_pruning(
         );
         assert_eq!(cluster.apply_command(command), DevelopmentCommandOutcome::Refused(reason));
     }
+}
+
+#[test]
+fn reset_reads_only_the_last_of_many_large_blocks() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = TwoMemberTestCluster::new(dir.path(), &[("shanghai", 0)], 35);
+    cluster.enable_development_mode();
+    let input = vec![7; DEVELOPMENT_UNWOUND_BLOCK_BYTES_MAX / 32];
+    let transaction = cluster.world.sign_transaction(Address::ZERO, 0, input);
+    for store in [cluster.world.chain.store(), cluster.follower.store()] {
+        for number in 1..=40 {
+            let (mut header, parent_hash) = store.head().into_parts();
+            (header.number, header.parent_hash) = (number, parent_hash);
+            let block = SealedBlock {
+                header: header.seal_slow(),
+                transactions: vec![transaction.clone()],
+                receipts: vec![Default::default()],
+                ommers: Vec::new(),
+                withdrawals: None,
+            };
+            let block =
+                CommittedBlock { block: Arc::new(block), diff: Arc::default(), access_list: None };
+            let step = StateMachineUpdate::applied_position_only(store.applied_position());
+            store.apply(StateMachineUpdate { block: Some(block), ..step });
+        }
+    }
+
+    let history = cluster.follower.head_history.clone();
+    let mut updates = history.updates.subscribe();
+    assert_eq!(cluster.apply_command(Command::Reset), DevelopmentCommandOutcome::Done);
+    let update = updates.try_recv().unwrap();
+    let HeadChange::BlocksUnwound(blocks) = update.change else { panic!("no unwind") };
+    let numbers: Vec<u64> = blocks.iter().map(|block| block.number()).collect();
+    assert_eq!(numbers, Vec::from_iter(10..=40));
+    assert!(history.is_partial_unwind(update.cursor));
+    assert_eq!(cluster.follower.store().head_number(), 0);
 }

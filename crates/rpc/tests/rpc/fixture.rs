@@ -526,6 +526,7 @@ impl TestNode {
         self.head_history.record_unwind(
             *self.log_index.read(),
             block.header.parent_num_hash(),
+            0..0,
             std::slice::from_ref(&block),
         );
     }
