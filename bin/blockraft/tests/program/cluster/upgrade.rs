@@ -220,3 +220,32 @@ async fn member_downgrades_under_an_upgraded_leader_with_a_compacted_log() {
     eventually("it gets the chain again", POLL_TIMEOUT, has_chain).await;
     assert_same_chain(&[leader, client]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edits_of_old_blocks_are_backed_up_and_served_across_an_upgrade() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(program) = previous_release() else { return };
+    let chain = dir.path().join("chain");
+    let mut net = Devnet::start_program(&program, 1, &chain, &["--block-time", "0"], &[]);
+    let node = net.node(1);
+    let contract = Address::repeat_byte(0xc0).to_string();
+    // Together they exceed the size of the edits that a position contains.
+    let codes = ["00", "01", "02", "03", "04"].map(|byte| format!("0x{}", byte.repeat(1 << 20)));
+    let first = latest_block_number(&node.client()).await.unwrap();
+    for code in &codes {
+        let params = vec![contract.as_str().into(), code.as_str().into()];
+        rpc_call(&node.client(), "anvil_setCode", params).await.unwrap();
+        rpc_call(&node.client(), "evm_mine", vec![]).await.unwrap();
+    }
+
+    for name in ["before", "after"] {
+        let backup = dir.path().join(name);
+        run_on_datadir(&node.datadir, &["snapshot", "save", backup.to_str().unwrap()]).unwrap();
+        for (block, code) in (first..).zip(&codes) {
+            let params = vec![contract.as_str().into(), format!("{block:#x}").into()];
+            let served = rpc_call(&node.client(), "eth_getCode", params).await.unwrap();
+            assert!(served == code.as_str(), "block {block} {name} the upgrade");
+        }
+        node.restart_gracefully().await;
+    }
+}
