@@ -13,11 +13,13 @@ mod block_source;
 mod chain_kind;
 mod change;
 mod hardfork_upgrade;
+mod restored_settings;
 
 pub use block_source::{BlockSourceChange, LastFollowedBlock, ReplicatedBlockSource};
 pub use chain_kind::{ChainKindFlags, LoggedChainKind, MemberChainKind, MemberMode};
 pub use change::SettingsChange;
 pub use hardfork_upgrade::HardforkUpgrade;
+pub use restored_settings::RestoredSettings;
 
 use crate::{
     AllowlistChange, AllowlistError, Allowlists, ChainSpec, ChainSpecError, ClusterOptions,

@@ -12,6 +12,7 @@ mod edits_by_block;
 mod load_lease;
 mod loaded_blocks;
 mod mining_time_controls;
+mod restored_state;
 mod state_edits;
 mod state_load;
 mod stored_form;

@@ -64,8 +64,8 @@ pub use cluster_options::{
 };
 pub use cluster_settings::{
     BlockSourceChange, ChainKindFlags, HardforkUpgrade, LastFollowedBlock, LoggedChainKind,
-    MemberChainKind, MemberMode, ReplicatedBlockSource, ReplicatedSettings, SettingsChange,
-    SettingsEntryContent, SettingsError, SettingsLogEntry, StoredClusterSettings,
+    MemberChainKind, MemberMode, ReplicatedBlockSource, ReplicatedSettings, RestoredSettings,
+    SettingsChange, SettingsEntryContent, SettingsError, SettingsLogEntry, StoredClusterSettings,
 };
 pub use cluster_version::ClusterVersion;
 pub use compact_codec::{LOG_ENTRY_VERSION_MAX, LOG_ENTRY_VERSION_MIN, LogEntryDecodeError};

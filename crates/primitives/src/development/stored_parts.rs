@@ -117,6 +117,14 @@ impl EditsHandle {
             ValueLocation::Stored(stored, source) => source.read_edits(&stored),
         }
     }
+
+    /// Returns whether the edits hold accounts of a saved state, without reading them.
+    pub(super) fn has_loaded_accounts(&self) -> bool {
+        match self.location() {
+            ValueLocation::Memory(edits) => edits.has_loaded_accounts,
+            ValueLocation::Stored(stored, _) => stored.has_loaded_accounts,
+        }
+    }
 }
 
 impl PoolHandle {
