@@ -29,7 +29,7 @@ pub use pool::{
 };
 pub use stateless_validation::{
     LocalTxSubmissionRules, TxAdmissionRules, UnpayableTransaction, allowed_impersonated_sender,
-    check_raw_tx_allowlists, decode_raw_transaction, finish_sender_recovery,
+    check_allowlists, check_raw_tx_allowlists, decode_raw_transaction, finish_sender_recovery,
     load_kzg_trusted_setup, parse_raw_transaction, raw_transaction_hash, recover_transaction,
     rejects_high_s, validate_unpayable_transaction,
 };

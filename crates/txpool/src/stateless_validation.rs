@@ -184,7 +184,7 @@ pub fn check_raw_tx_allowlists(raw: &[u8], rules: &TxAdmissionRules) -> Result<(
 }
 
 /// Refuses a transaction that the allowlists of senders and deployers forbid.
-pub(crate) fn check_allowlists(tx: &Transaction, lists: &Allowlists) -> Result<(), PoolError> {
+pub fn check_allowlists(tx: &Transaction, lists: &Allowlists) -> Result<(), PoolError> {
     let denies =
         |list: &Option<Allowlist>| list.as_ref().is_some_and(|list| !list.contains(&tx.signer()));
     if denies(&lists.senders) {
