@@ -12,9 +12,12 @@ use crate::{devnet_backup, state_file::AnvilStateFile};
 use anyhow::{Context, ensure};
 use blockraft_bucket::displayed_location;
 use blockraft_genesis::ClusterGenesis;
-use blockraft_host::ports::locally_reachable_address;
+use blockraft_host::{ports::locally_reachable_address, restore_report};
 use blockraft_member::{init, last_run_settings::LastRunSettings};
-use blockraft_node::{MemberAddresses, PersistentForkOptions, offline::RestoredCluster};
+use blockraft_node::{
+    MemberAddresses, PersistentForkOptions,
+    offline::{RestoredCluster, StagedMember},
+};
 use blockraft_options::{
     DevNodeArgs, DevnetArgs,
     accounts::{self, DEV_ACCOUNT_COUNT, DEV_DERIVATION_PATH, DEV_MNEMONIC},
@@ -22,9 +25,12 @@ use blockraft_options::{
 use blockraft_primitives::{NodeId, StateReader};
 use blockraft_storage::{
     Store,
-    state_transfer::{BackupAttachment, backup::BackupReader},
+    state_transfer::{
+        BackupAttachment,
+        backup::{BackupReader, RestoreTarget},
+    },
 };
-use blockraft_terminal::{progress_bar::copy_progress_printer, terminal_output};
+use blockraft_terminal::terminal_output;
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -39,7 +45,7 @@ pub(super) struct ChainSeed {
 
 enum SeedSource {
     StateFile(Box<AnvilStateFile>),
-    Backup { path: PathBuf, attachments: Vec<BackupAttachment> },
+    Backup { path: PathBuf, attachments: Vec<BackupAttachment>, target: Option<RestoreTarget> },
 }
 
 /// A member of the new chain.
@@ -84,7 +90,7 @@ impl ChainSeed {
         let source = if args.restore.is_some() {
             let (path, attachments) = backup_source::open(&path, args, &work)
                 .with_context(|| format!("cannot restore {}", displayed_location(&path)))?;
-            SeedSource::Backup { path, attachments }
+            SeedSource::Backup { path, attachments, target: args.restore_target.target() }
         } else {
             ensure!(
                 !args.shared.authrpc.is_enabled(),
@@ -106,15 +112,16 @@ impl ChainSeed {
         run: &LastRunSettings,
     ) -> anyhow::Result<()> {
         let Self { work, source } = self;
-        let (backup, attachments) = match source {
-            SeedSource::Backup { path, attachments } => (path, attachments),
+        let (backup, attachments, target) = match source {
+            SeedSource::Backup { path, attachments, target } => (path, attachments, target),
             SeedSource::StateFile(state) => {
-                (state_source::convert_to_backup(*state, genesis, fork_options, &work)?, Vec::new())
+                let path = state_source::convert_to_backup(*state, genesis, fork_options, &work)?;
+                (path, Vec::new(), None)
             }
         };
 
         member_marks::discard_unfinished(work.root())?;
-        restore_members(&backup, genesis, members)
+        restore_members(&backup, target, genesis, members)
             .with_context(|| format!("cannot restore {}", backup.display()))?;
         devnet_backup::restore_artifacts(work.root(), &attachments)?;
         run.write(work.root());
@@ -133,6 +140,7 @@ impl ChainSeed {
 
 fn restore_members(
     backup: &Path,
+    target: Option<RestoreTarget>,
     genesis: &ClusterGenesis,
     members: &[SeededMember],
 ) -> anyhow::Result<()> {
@@ -141,13 +149,15 @@ fn restore_members(
         let rpc_addr = locally_reachable_address(member.rpc_addr).to_string();
         (member.id, MemberAddresses { raft_addr: member.raft_addr.to_string(), rpc_addr })
     });
-    let cluster = RestoredCluster::new(init::derive_cluster_id(genesis, &name), voters.collect())?;
+    let cluster_id = init::derive_cluster_id(genesis, &name);
+    let cluster = RestoredCluster::new(cluster_id, voters.collect(), target)?;
 
     let mut previous = None;
+    let mut dropped = None;
     for SeededMember { id, datadir, .. } in members {
         let reader = BackupReader::open_in(backup, blockraft_storage::genesis_workspace(datadir))?;
-        let mut progress = copy_progress_printer("restored");
-        let (staging, position) =
+        let mut progress = restore_report::progress_printer();
+        let StagedMember { staging, saved_position: position, cut, dropped_transactions_file } =
             cluster.stage_member(*id, datadir, genesis, reader, &mut progress)?;
         ensure!(
             previous.is_none_or(|previous| previous == position),
@@ -156,6 +166,11 @@ fn restore_members(
         previous = Some(position);
         member_marks::install_marked(staging, datadir)?;
         init::record_cluster_name(datadir, &name)?;
+        dropped = dropped.or_else(|| Some((cut?, dropped_transactions_file)));
+    }
+
+    if let Some((cut, file)) = dropped {
+        terminal_output::print_progress(&restore_report::describe_cut(&cut, file.as_deref()));
     }
     Ok(())
 }

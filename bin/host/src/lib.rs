@@ -14,6 +14,7 @@ pub mod host_address;
 pub mod network_names;
 pub mod output_file;
 pub mod ports;
+pub mod restore_report;
 pub mod rpc_client;
 pub mod running_program;
 pub mod runtimes;

@@ -4,7 +4,7 @@ use crate::{
     BucketCommand, ClusterAddArgs, ClusterApplyArgs, ClusterFolderArgs, ClusterInitArgs,
     ClusterMachineCommand, ClusterMemberArg, ClusterRemoveArgs, ClusterRenewArgs,
     ClusterRestoreArgs, ClusterRunArgs, DEFAULT_CLUSTER_NAME, MEMBER_CERT_DAYS_DEFAULT,
-    SnapshotSaveArgs, list_items::list_of, parse_member,
+    RestoreTargetArgs, SnapshotSaveArgs, list_items::list_of, parse_member,
 };
 use anyhow::{Context, bail};
 use blockraft_host::datadir::resolve_running_member_dir;
@@ -237,7 +237,7 @@ pub enum SnapshotCommand {
     #[command(flatten)]
     Bucket(BucketCommand),
     /// Check that a backup can be restored, by verifying its checksums, blocks and state root.
-    /// Nothing is written.
+    /// With `--to-block` or `--to-time`, show what such a restore drops. Nothing is written.
     Verify {
         /// Backup file or directory written by `snapshot save`, an `s3://` or `https://` URL, or
         /// `-` for standard input.
@@ -245,6 +245,17 @@ pub enum SnapshotCommand {
         /// A genesis file that the backup must match.
         #[arg(long)]
         genesis: Option<PathBuf>,
+        /// The last block of the restore to check.
+        #[command(flatten)]
+        target: RestoreTargetArgs,
+    },
+    /// Show the keys, the public groups and the allowlists of a running or a stopped member. With
+    /// `--output json`, print the file for `snapshot restore --protection`.
+    Protection {
+        /// Data directory of a member on this machine, or of a devnet.
+        #[arg(long, env = "BLOCKRAFT_DATADIR", default_value = crate::SYSTEM_SERVICE_DATADIR)]
+        #[arg(value_parser = PathBufValueParser::new().map(resolve_running_member_dir))]
+        datadir: PathBuf,
     },
     /// Create a data directory from a backup. The restored node is the only member of a new
     /// cluster, which other nodes can then join.
@@ -270,6 +281,13 @@ pub struct SnapshotRestoreArgs {
     /// Name that the members of the new cluster will have. It may be the old one.
     #[arg(long, env = "BLOCKRAFT_CLUSTER_NAME", default_value = DEFAULT_CLUSTER_NAME)]
     pub cluster_name: String,
+    /// The last block to restore.
+    #[command(flatten)]
+    pub target: RestoreTargetArgs,
+    /// File from `snapshot protection --output json`, whose keys, public groups and allowlists
+    /// replace those of the backup.
+    #[arg(long, value_name = "FILE")]
+    pub protection: Option<PathBuf>,
     /// Revoke the clients' keys that the backup has, because some may have been revoked since.
     #[arg(long)]
     pub drop_keys: bool,

@@ -1,7 +1,8 @@
 //! Arguments of `blockraft dev` and `blockraft devnet`.
 
 use crate::{
-    BlockRetention, BlockTimeMs, FollowArgs, ForkArgs, SharedNodeArgs, hardfork_parser,
+    BlockRetention, BlockTimeMs, FollowArgs, ForkArgs, RestoreTargetArgs, SharedNodeArgs,
+    hardfork_parser,
     list_items::ListItem,
     parse_block_time, parse_ether_as_wei, parse_retention,
     shared_node_args::{DistributedExecutionModeArg, parse_drain_time},
@@ -121,6 +122,8 @@ pub struct DevNodeArgs {
 /// `blockraft devnet`
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
+#[command(mut_arg("to_block", |flag| flag.requires("restore")))]
+#[command(mut_arg("to_time", |flag| flag.requires("restore")))]
 pub struct DevnetArgs {
     /// A command for a running devnet; without one, a devnet starts.
     #[command(subcommand)]
@@ -166,6 +169,9 @@ pub struct DevnetArgs {
     /// existing devnet ignores it.
     #[arg(long, env = "BLOCKRAFT_RESTORE", value_name = "BACKUP")]
     pub restore: Option<PathBuf>,
+    /// The last block that `--restore` takes.
+    #[command(flatten)]
+    pub restore_target: RestoreTargetArgs,
     /// Restart a node that crashes or is killed, after a delay that grows from 1 to 30 seconds. A
     /// node that was stopped cleanly or removed from the cluster is not restarted.
     #[arg(long, env = "BLOCKRAFT_RESTART_MEMBERS", value_parser = BoolishValueParser::new())]

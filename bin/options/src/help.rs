@@ -16,6 +16,7 @@ const HELP_EXAMPLES: &[&str] = &[
     "devnet -p 9000 --cluster-port 8999",
     "devnet --datadir net --load-state state.json",
     "devnet --datadir copy --restore chain.snap",
+    "devnet --datadir copy --restore chain.snap --to-block 1200",
     "devnet restart 1 --datadir net",
     "artifacts out --rpc-url http://devnet:8544/KEY",
     "forward node1:8545 node2:8545 node3:8545",
@@ -48,6 +49,7 @@ const HELP_EXAMPLES: &[&str] = &[
     "key public --allow none",
     "take-over --datadir replica",
     "snapshot save chain.snap --datadir net",
+    "snapshot verify chain.snap --to-time 2027-01-10T02:20:44Z",
     "recover --datadir node-1 --force-new-cluster",
     "health --rpc-url localhost:8545",
 ];

@@ -10,6 +10,7 @@
 mod auto_repair;
 mod backup_restore;
 mod block_repair;
+mod chain_protection;
 mod chain_take_over;
 mod cluster_recovery;
 mod cluster_restore;
@@ -18,6 +19,7 @@ mod error;
 mod log_catch_up;
 mod old_cluster_check;
 mod repair_from_peer;
+mod restore_to_block;
 mod restored_keys;
 mod retired_generation_backup;
 mod shard_rebuild;
@@ -30,16 +32,18 @@ pub use block_repair::repair_stored_blocks;
 pub use blockraft_storage::{
     DataCorruptionReport, MaintenanceStore, MdbxEnvironmentSize, StoreOptions, TableStats,
 };
+pub use chain_protection::ChainProtection;
 pub use chain_take_over::{OfflineChainTakeOverError, take_over_chain_offline};
 pub use cluster_recovery::{
     ClusterRecovery, MemberRaftLogSummary, member_has_lost_raft_log, read_raft_log_summary,
 };
-pub use cluster_restore::{RestoredCluster, count_members};
+pub use cluster_restore::{RestoredCluster, StagedMember, count_members, raft_addresses};
 pub use datadir_reset::reset_to_genesis;
 pub use error::OfflineError;
 pub use log_catch_up::catch_up_with_log;
 pub use old_cluster_check::RunningClusterPolicy;
 pub use repair_from_peer::{RepairSourcePeer, repair_state_from_peer};
+pub use restore_to_block::RestoreProgress;
 pub use restored_keys::RestoredKeyPolicy;
 pub use retired_generation_backup::{RetiredGenerationBackup, back_up_retired_generation};
 pub use shard_rebuild::{

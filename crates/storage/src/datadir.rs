@@ -19,8 +19,8 @@
 //!                 state transfer could not retain
 //! RETIRING        exists while the chain is being moved into `retired/`
 //! LAST_RETIRED    the highest number that a retired generation has had
-//! evidence/       transactions of discarded log entries and of other chains, and reports of a
-//!                 wrong state
+//! evidence/       transactions of discarded log entries, of other chains and of the blocks that a
+//!                 restore has dropped, and reports of a wrong state
 //! FOUNDED         when a restore or a recovery founded the cluster; JSON
 //! INTENT          what an unfinished `recover` or `snapshot restore` is doing; JSON
 //! RESTORED        the backup that the chain was restored from, until a client has used the

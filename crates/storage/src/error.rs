@@ -158,6 +158,12 @@ pub enum StorageError {
         /// The differing genesis keys, each with the backup's value and the given one.
         differences: String,
     },
+    /// A backup cannot be restored to the block or the time that was asked for.
+    #[error("{problem}")]
+    RestoreTargetUnreachable {
+        /// The reason, and the blocks that can be restored.
+        problem: String,
+    },
     /// A file of a backup cannot be opened or read.
     #[error("cannot read backup {}: {source}. Check its path and its permissions", path.display())]
     BackupUnreadable {

@@ -1,5 +1,6 @@
 //! An open data directory, the main entry point of this crate.
 
+mod block_reexecution;
 pub(crate) mod blocks;
 pub(crate) mod compact;
 pub(crate) mod database;

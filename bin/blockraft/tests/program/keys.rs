@@ -5,4 +5,5 @@ mod every_method;
 pub(crate) mod harness;
 mod key_lifecycle;
 mod limits;
+mod restored_protection;
 mod tx_command;

@@ -1,6 +1,6 @@
 //! `blockraft settings`: shows and changes the settings of a running cluster.
 
-use blockraft_host::runtimes::create_runtime;
+use blockraft_host::{restore_report::format_changed_values, runtimes::create_runtime};
 use blockraft_node::{
     operator_api::{self, OperatorRequestError},
     settings::{ClusterSettings, ClusterSettingsCommand, ReleaseCompatibility},
@@ -220,12 +220,4 @@ fn format_empty_block_time(ms: u64) -> String {
         0 => "the same".to_owned(),
         ms => format!("{ms} ms"),
     }
-}
-
-/// Formats the names and new values of the settings that a change sets.
-fn format_changed_values(change: &SettingsChange) -> String {
-    let change = SettingsChange { from_block: None, ..change.clone() };
-    let values = serde_json::to_value(change).expect("settings are plain data");
-    let values = values.as_object().into_iter().flatten();
-    values.map(|(name, value)| format!("{name} {value}")).collect::<Vec<_>>().join(", ")
 }

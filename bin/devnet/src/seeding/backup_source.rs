@@ -42,7 +42,7 @@ pub(super) fn open(
     };
     let workspace = blockraft_storage::genesis_workspace(work.root());
     let BackupOverview { genesis, applied, attachments } =
-        BackupReader::open_in(&path, workspace)?.into_overview()?.context(
+        BackupReader::open_in(&path, workspace)?.into_overview_for_target(args.restore_target.target())?.context(
             "an earlier release saved it without its genesis: use `blockraft snapshot restore --genesis`",
         )?;
     ensure!(

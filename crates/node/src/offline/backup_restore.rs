@@ -1,25 +1,34 @@
 //! Restores a data directory from a backup, as the first member of a new cluster.
 
-use crate::offline::{OfflineError, RestoredKeyPolicy, RunningClusterPolicy};
-use alloy_consensus::Transaction as _;
+use crate::offline::{
+    ChainProtection, OfflineError, RestoreProgress, RestoredKeyPolicy, RunningClusterPolicy,
+    restore_to_block::stage_up_to_target,
+};
+use alloy_consensus::{Header, Sealed, Transaction as _};
 use blockraft_cluster::{
     health::FoundingRecord,
     membership::{advance_mark_if_unused, assign_new_raft_id, current_usage_mark},
 };
 use blockraft_genesis::ClusterGenesis;
 use blockraft_membership::ClientActivityCounters;
-use blockraft_pipeline::state_root;
+use blockraft_pipeline::{clock::BlockTimestampClock, state_root};
 use blockraft_primitives::NodeId;
 use blockraft_raft::{MemberAddresses, applied_cluster_members, force_single_member_cluster};
 use blockraft_storage::{
     MarkerFile, NodeIdentity, StagingDataDir, StorageError, Store, datadir_has_chain,
     state_transfer::{
-        StateTransferProgress,
-        backup::{BackupReader, ensure_same_chain_rules},
+        StagedGeneration,
+        backup::{
+            BackupReader, ChainCut, DroppedTransactionsFile, RestoreTarget, ensure_same_chain_rules,
+        },
     },
 };
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, ops::RangeInclusive, path::Path};
+use std::{
+    collections::BTreeMap,
+    ops::RangeInclusive,
+    path::{Path, PathBuf},
+};
 
 /// The number of newest blocks that are searched for a chain id, if a backup has no genesis.
 const CHAIN_ID_BLOCK_COUNT_MAX: usize = 10_000;
@@ -38,11 +47,15 @@ pub(crate) struct RestoredChainMarker {
 }
 
 /// The operator's choices for a restore.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct BackupRestoreOptions {
     /// Whether the cluster of the backup may still be running.
     pub running_cluster: RunningClusterPolicy,
-    /// Whether the backup's keys are kept.
+    /// The last block to restore, if not the backup's last with its pool.
+    pub target: Option<RestoreTarget>,
+    /// The keys and allowlists that replace the backup's.
+    pub protection: Option<ChainProtection>,
+    /// Whether the keys are kept, after that replacement.
     pub keys: RestoredKeyPolicy,
 }
 
@@ -51,9 +64,15 @@ pub struct BackupRestoreOptions {
 pub struct BackupRestoreReport {
     /// The restored blocks, which begin with the genesis block if none is missing.
     pub blocks: RangeInclusive<u64>,
+    /// The last restored block.
+    pub head: Sealed<Header>,
+    /// The parts of the backup that a target has dropped.
+    pub cut: Option<ChainCut>,
+    /// The file with the dropped transactions, if there were any.
+    pub dropped_transactions_file: Option<PathBuf>,
     /// Whether an earlier call had already put the backup in place.
     pub was_already_restored: bool,
-    /// The names of the keys that the backup has brought back, whether or not they were kept.
+    /// The names of the keys that the restore has installed, whether or not they were kept.
     pub key_names: Vec<String>,
 }
 
@@ -66,6 +85,9 @@ struct BackupRestoreIntent {
     member: MemberAddresses,
     /// The end of the log, which moves when a node runs on the directory.
     last_log_index: Option<u64>,
+    /// Whether the restore has a target, and so drops the pool.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_target: bool,
 }
 
 impl RestoredChainMarker {
@@ -97,9 +119,27 @@ impl RestoredChainMarker {
 }
 
 impl BackupRestoreIntent {
-    fn from_store(store: &Store, member: MemberAddresses) -> Result<Self, StorageError> {
-        let last_log_index = store.raft_log().bounds()?.last;
-        Ok(Self { node_id: store.identity().node_id, member, last_log_index })
+    fn from_store(
+        store: &Store,
+        member: MemberAddresses,
+        options: &BackupRestoreOptions,
+    ) -> Result<Self, StorageError> {
+        Ok(Self {
+            node_id: store.identity().node_id,
+            member,
+            last_log_index: store.raft_log().bounds()?.last,
+            has_target: options.target.is_some(),
+        })
+    }
+}
+
+impl BackupRestoreOptions {
+    /// Gives a restored store its keys and allowlists, and returns the names of the keys.
+    fn apply_protection(&self, store: &Store) -> Result<Vec<String>, StorageError> {
+        if let Some(protection) = &self.protection {
+            protection.install(store)?;
+        }
+        self.keys.apply(store)
     }
 }
 
@@ -107,72 +147,127 @@ impl BackupRestoreIntent {
 /// be repeated until a node has run on the directory.
 ///
 /// # Errors
-/// The directory holds a chain already, the backup is damaged or does not match `genesis`, or its
-/// cluster still runs. Nothing has changed then, and no new directory is left behind.
+/// The directory holds a chain already, the backup is damaged, does not match `genesis` or does not
+/// reach the target, or its cluster still runs. Nothing has changed then, and no new directory is
+/// left behind.
 pub fn restore_from_backup(
     datadir: &Path,
     genesis: &ClusterGenesis,
     identity: &NodeIdentity,
     mut backup: BackupReader,
     member: MemberAddresses,
-    BackupRestoreOptions { running_cluster, keys }: BackupRestoreOptions,
-    progress: &mut dyn FnMut(StateTransferProgress),
+    options: &BackupRestoreOptions,
+    progress: &mut dyn FnMut(RestoreProgress),
 ) -> Result<BackupRestoreReport, OfflineError> {
     let has_rules = backup
         .genesis()
         .map(|backup_genesis| ensure_same_chain_rules(backup_genesis, genesis))
         .transpose()?
         .is_some();
+    if let Some(protection) = &options.protection {
+        protection.ensure_same_chain(genesis)?;
+    }
     if datadir_has_chain(datadir) {
         // A directory that was initialised for this restore and never used may be replaced.
         blockraft_storage::init_datadir(datadir, genesis, identity)?;
         let store = Store::open(datadir)?;
-        let intent = BackupRestoreIntent::from_store(&store, member.clone())?;
+        let intent = BackupRestoreIntent::from_store(&store, member.clone(), options)?;
         if MarkerFile::CommandIntent.read(datadir) == Some(intent) {
-            // Backups with one head may differ in the pool or the settings.
-            let verified = backup.verify(Some(genesis), progress)?;
-            if verified.head.1 != store.head().hash()
-                || verified.applied_position != store.applied_position().position
-            {
-                return Err(OfflineError::DirectoryHasChain(datadir.to_owned()));
-            }
-            blockraft_storage::sync_dir(datadir)?;
-            let blocks = store.first_available_block()?..=store.head_number();
-            let key_names = keys.apply(&store)?;
-            return Ok(BackupRestoreReport { blocks, was_already_restored: true, key_names });
+            return repeat_restore(datadir, &store, genesis, backup, options, progress);
         }
         if store.head().number > 0 || store.raft_log().bounds()?.last.is_some() {
             return Err(OfflineError::DirectoryHasChain(datadir.to_owned()));
         }
     }
+
     let staging = StagingDataDir::create_for_restore(datadir, genesis, identity, &mut backup)?;
-    let key_names;
-    let blocks = {
-        let mut store = Store::open(staging.path())?;
-        assign_new_raft_id(&mut store)?;
-        let staged = store.backups().stage_backup(backup, progress)?;
-        if !has_rules {
-            verify_chain_id(staged.store())?;
+    let mut store = Store::open(staging.path())?;
+    assign_new_raft_id(&mut store)?;
+    let (staged, cut_and_file) = match options.target {
+        Some(target) => {
+            let mut file = DroppedTransactionsFile::begin(datadir)?;
+            let now_ms = BlockTimestampClock::wall_clock_ms();
+            let (staged, cut) =
+                stage_up_to_target(&store, backup, target, now_ms, Some(&mut file), progress)?;
+            (staged, Some((cut, file)))
         }
-        let applied = staged.store().applied_position();
-        running_cluster.check(&member, &applied_cluster_members(&applied)?)?;
-        state_root::build_trie_table(staged.store())?;
-        store.install_generation(staged)?;
-        key_names = keys.apply(&store)?;
-        force_single_member_cluster(
-            &store.raft_log(),
-            &applied,
-            store.identity().node_id,
-            member.clone(),
-        )?;
-        FoundingRecord::create(datadir, store.identity().node_id)?;
-        MarkerFile::RestoredBackup.write(datadir, &RestoredChainMarker::from_store(&store)?)?;
-        MarkerFile::CommandIntent
-            .write(datadir, &BackupRestoreIntent::from_store(&store, member)?)?;
-        store.first_available_block()?..=store.head_number()
+        None => (stage_whole_backup(&store, backup, progress)?, None),
     };
+    if !has_rules {
+        verify_chain_id(staged.store())?;
+    }
+    let applied = staged.store().applied_position();
+    options.running_cluster.check(&member, &applied_cluster_members(&applied)?)?;
+
+    store.install_generation(staged)?;
+    let key_names = options.apply_protection(&store)?;
+    let node_id = store.identity().node_id;
+    force_single_member_cluster(&store.raft_log(), &applied, node_id, member.clone())?;
+
+    let (cut, file) = cut_and_file.unzip();
+    let head = store.head();
+    let report = BackupRestoreReport {
+        blocks: store.first_available_block()?..=head.number,
+        dropped_transactions_file: file.map(|file| file.publish(&head)).transpose()?.flatten(),
+        head,
+        cut,
+        was_already_restored: false,
+        key_names,
+    };
+    FoundingRecord::create(datadir, node_id)?;
+    MarkerFile::RestoredBackup.write(datadir, &RestoredChainMarker::from_store(&store)?)?;
+    let intent = BackupRestoreIntent::from_store(&store, member, options)?;
+    MarkerFile::CommandIntent.write(datadir, &intent)?;
+    drop(store);
     staging.install()?;
-    Ok(BackupRestoreReport { blocks, was_already_restored: false, key_names })
+    Ok(report)
+}
+
+/// Stages a backup with its pool, and verifies the state root of its last block.
+pub(super) fn stage_whole_backup(
+    store: &Store,
+    backup: BackupReader,
+    progress: &mut dyn FnMut(RestoreProgress),
+) -> Result<StagedGeneration, OfflineError> {
+    let staged = store
+        .backups()
+        .stage_backup(backup, &mut |copied| progress(RestoreProgress::Copying(copied)))?;
+    state_root::build_trie_table(staged.store())?;
+    Ok(staged)
+}
+
+/// Checks that a directory holds the result of this very restore, and applies its options again.
+fn repeat_restore(
+    datadir: &Path,
+    store: &Store,
+    genesis: &ClusterGenesis,
+    backup: BackupReader,
+    options: &BackupRestoreOptions,
+    progress: &mut dyn FnMut(RestoreProgress),
+) -> Result<BackupRestoreReport, OfflineError> {
+    let (verified, preview) =
+        backup.verify_restore(Some(genesis), options.target, &mut |read| {
+            progress(RestoreProgress::Copying(read));
+        })?;
+    let cut = preview.and_then(|preview| preview.cut);
+    let head = store.head();
+    // Backups with one head may differ in the pool or the settings.
+    if cut.as_ref().map_or(verified.head.1, |cut| cut.header.hash()) != head.hash()
+        || verified.applied_position != store.applied_position().position
+    {
+        return Err(OfflineError::DirectoryHasChain(datadir.to_owned()));
+    }
+
+    blockraft_storage::sync_dir(datadir)?;
+    let file = DroppedTransactionsFile::published_path(datadir, &head);
+    Ok(BackupRestoreReport {
+        blocks: store.first_available_block()?..=head.number,
+        dropped_transactions_file: (cut.is_some() && file.exists()).then_some(file),
+        head,
+        cut,
+        was_already_restored: true,
+        key_names: options.apply_protection(store)?,
+    })
 }
 
 /// Compares the chain id of the genesis with that of the newest transaction: a backup of an earlier

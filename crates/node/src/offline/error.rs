@@ -1,7 +1,9 @@
 //! The errors of operations on a stopped data directory.
 
+use alloy_primitives::B256;
 use blockraft_cluster::membership::MemberStartError;
 use blockraft_execution::ExecutionError;
+use blockraft_genesis::GenesisError;
 use blockraft_pipeline::ChainError;
 use blockraft_primitives::{NodeId, StateReadError};
 use blockraft_raft::{MembershipChangeError, RaftError};
@@ -33,6 +35,31 @@ pub enum OfflineError {
         .0.join(", ").escape_debug()
     )]
     OldClusterRuns(Vec<String>),
+    /// The blocks that a restore has executed do not give the state that they once gave.
+    #[error(
+        "executing the chain again does not reproduce it ({problem}), so the earliest block that this \
+         backup reaches is block {earliest_state}: choose that block or a later one, or use an earlier backup"
+    )]
+    BlocksNotReproduced {
+        /// The first difference.
+        problem: String,
+        /// The first block whose state the backup has.
+        earliest_state: u64,
+    },
+    /// The protection for a restore was read from a member of another chain.
+    #[error(
+        "the keys and allowlists are those of another chain, whose genesis hash is {got}, not \
+         {expected}: read them from a member of the backup's chain"
+    )]
+    ProtectionOfAnotherChain {
+        /// The genesis hash of that member.
+        got: B256,
+        /// The genesis hash of the backup.
+        expected: B256,
+    },
+    /// The stored settings do not fit the genesis.
+    #[error("the stored settings are invalid: {0}")]
+    InvalidSettings(GenesisError),
     /// A damaged shard cannot be rebuilt from the available data.
     #[error("cannot rebuild the damaged state: {0}")]
     NoRebuildSource(String),

@@ -115,7 +115,7 @@ fn has_entry(
     Ok(false)
 }
 
-fn read_entry(log: &RaftLog, index: u64) -> Result<CommittedEntry, OfflineError> {
+pub(super) fn read_entry(log: &RaftLog, index: u64) -> Result<CommittedEntry, OfflineError> {
     let record = log.read(index..index + 1, 0)?.pop();
     let record = record.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound));
     let entry = record.and_then(|record| CommittedEntry::decode(index, &record.bytes));

@@ -267,7 +267,12 @@ fn blocks_in_log_record(
     let entry = blockraft_raft::decode_application_payload(record)
         .map_err(|source| ChainError::UndecodableLogEntry { index, source })?;
     let Some(entry) = entry else { return Ok(Vec::new()) };
-    Ok(match LogEntry::decode(&entry).map_err(ReplicaError::from)? {
+    Ok(blocks_in_log_entry(LogEntry::decode(&entry).map_err(ReplicaError::from)?))
+}
+
+/// Returns the header and state diff of each block in a log entry, in order.
+pub(super) fn blocks_in_log_entry(entry: LogEntry) -> Vec<(Header, StateDiff)> {
+    match entry {
         LogEntry::Block(entry) => vec![(entry.header, Arc::unwrap_or_clone(entry.diff))],
         LogEntry::InstantBlock(entry) => {
             vec![(entry.block.header, Arc::unwrap_or_clone(entry.block.diff))]
@@ -286,5 +291,5 @@ fn blocks_in_log_record(
         | LogEntry::BaseValues(_)
         | LogEntry::Leadership { .. }
         | LogEntry::EvictTransactions { .. } => Vec::new(),
-    })
+    }
 }

@@ -411,7 +411,9 @@ fn failed_restore_leaves_no_partial_data() {
             &identity,
             file,
             MemberAddresses::default(),
-            super::BackupRestoreOptions {
+            &super::BackupRestoreOptions {
+                target: None,
+                protection: None,
                 running_cluster: RunningClusterPolicy::Refuse,
                 keys: super::RestoredKeyPolicy::Keep,
             },

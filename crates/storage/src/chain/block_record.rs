@@ -14,7 +14,7 @@ use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{B256, Bytes, keccak256};
 use alloy_rlp::{Decodable, Encodable, RlpDecodable, RlpEncodable};
 use blockraft_primitives::{
-    SealedBlock, StateDiff, decode_stored_receipts, encode_stored_receipts,
+    SealedBlock, StateDiff, Transaction, decode_stored_receipts, encode_stored_receipts,
 };
 
 /// The format version that [`EncodedBlockRecord::encode_all`] writes.
@@ -115,6 +115,19 @@ impl EncodedBlockRecord {
     /// The root of the state after the block.
     pub(crate) fn state_root(&self) -> B256 {
         self.header.state_root
+    }
+
+    /// The block's header.
+    pub(crate) fn header(&self) -> &Sealed<Header> {
+        &self.header
+    }
+
+    /// Decodes the block's transactions.
+    pub(crate) fn decode_transactions(&self) -> Result<Vec<Transaction>, StorageError> {
+        let body = &self.parts[1];
+        let body = decode_body(&body[..body.len() - CHECKSUM_BYTES])
+            .map_err(|error| StoredBlockPart::Body.corruption_error(self.number(), error))?;
+        Ok(body.transactions)
     }
 
     /// Returns the size of the encoded block and its access list, in bytes.

@@ -29,7 +29,7 @@ use crate::{
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{B256, U256};
 use blockraft_genesis::ClusterGenesis;
-use blockraft_primitives::{Account, AppliedLogPosition, StateDiff};
+use blockraft_primitives::{Account, AppliedLogPosition, StateDiff, StoredClusterSettings};
 use serde::Serialize;
 use std::{
     fs,
@@ -213,6 +213,11 @@ impl MaintenanceStore {
     /// Returns the position of the last log entry whose effects are persisted.
     pub fn applied_position(&self) -> &AppliedLogPosition {
         &self.meta.applied
+    }
+
+    /// Reads the replicated settings as of [`Self::applied_position`].
+    pub fn stored_settings(&self) -> Result<StoredClusterSettings, StorageError> {
+        self.chain.read_settings()
     }
 
     /// Returns the hash of a stored block.

@@ -15,6 +15,7 @@ mod generations;
 mod journal_format;
 mod local_data_reuse;
 mod log_durability;
+mod partial_restores;
 mod persist_retry;
 mod power_cuts;
 mod remote_backups;

@@ -5,6 +5,7 @@ mod interruptions;
 mod load_leases;
 mod loaded_accounts;
 mod ordinary_files;
+mod restore_targets;
 mod state_files;
 
 use super::harness::{Devnet, blockraft_command, parse_quantity, reserve_ports};

@@ -5,24 +5,30 @@
 //! [`BackupReader::verify`].
 
 mod diff_spool;
+mod dropped_transactions;
 mod folder;
 mod generations;
 mod incremental;
 mod manifest;
 mod multi_file_reader;
+mod partial_restore;
 mod reader;
 mod remote;
 mod remote_store;
+mod restore_planner;
 mod restore_target;
 mod state_root;
 mod verify;
 
+pub use dropped_transactions::DroppedTransactionsFile;
 pub use folder::save_backup_to_folder;
 pub use generations::backup_generation_folder;
 pub use manifest::BackupManifest;
+pub use partial_restore::PartialRestore;
 pub use reader::{BackupOverview, BackupReader, BackupStore};
 pub use remote::{SavedRemoteBackup, copy_remote_backup_to_folder, save_backup_to_remote};
 pub use remote_store::RemoteBackupStore;
+pub use restore_planner::{ChainCut, RestorePreview};
 pub use restore_target::{RestoreTarget, format_utc_time};
 pub use verify::VerifiedBackup;
 

@@ -5,6 +5,7 @@
 //! both. A download can therefore resume after any crash.
 
 mod local_data_reuse;
+mod state_by_execution;
 
 pub use local_data_reuse::{StateDownloadPlan, StateTransferReuseLevel};
 
@@ -288,6 +289,11 @@ impl StateDownload {
     /// Returns the first block that is not downloaded yet.
     pub fn first_missing_block(&self) -> Result<u64, StorageError> {
         Ok(self.checkpoint.plan.first_block.max(self.last_block()?.0 + 1))
+    }
+
+    /// Returns whether a block with this hash has been downloaded.
+    pub(crate) fn has_block(&self, hash: &B256) -> Result<bool, StorageError> {
+        Ok(self.chain.blocks.block_number(hash)?.is_some())
     }
 
     /// Returns how much of the state and blocks has been downloaded.

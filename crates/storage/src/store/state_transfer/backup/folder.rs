@@ -62,7 +62,7 @@ pub fn save_backup_to_folder(
     let bytes = added.written_bytes;
 
     let files = manifest.checked_file_list(|name| pending.current_path(name))?;
-    verify_backup_files(BackupPartSequence::from_files(files, folder)?, None, &mut meter)?;
+    verify_backup_files(BackupPartSequence::from_files(files, folder)?, None, None, &mut meter)?;
     if let Some((existing, generation)) = existing.zip(kept_generation) {
         existing.keep_generation(folder, generation)?;
     }

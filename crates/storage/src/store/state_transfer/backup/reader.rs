@@ -2,19 +2,21 @@
 //! it.
 
 use super::{
-    BackupManifest, BackupProgressMeter, RemoteBackupStore, VerifiedBackup,
+    BackupManifest, BackupProgressMeter, DroppedTransactionsFile, PartialRestore,
+    RemoteBackupStore, RestorePreview, RestoreTarget, VerifiedBackup,
     manifest::{self, BackupFileList},
     multi_file_reader::BackupPartSequence,
-    verify::{verify_backup_files, verify_backup_stream},
+    restore_planner::{RestorePlanner, unreachable_error},
+    verify::{BackupRestoreCheck, verify_backup_files, verify_backup_stream},
 };
 use crate::{
-    AtomicFileWriter, StorageError, Store, backup_check_workspace,
+    AtomicFileWriter, EncodedBlockRecord, StorageError, Store, backup_check_workspace,
     datadir::file_digest::FileDigest,
     error::damaged_backup_error,
     migrate::snapshot,
     store::state_transfer::{
-        BackupAttachment, StagedGeneration, StateTransferError, StateTransferPart,
-        StateTransferPlan, StateTransferProgress,
+        BackupAttachment, StagedGeneration, StateMachineMetadata, StateTransferError,
+        StateTransferPart, StateTransferPlan, StateTransferProgress,
         backup_file::{BackupFileReader, OpenedBackupFile},
     },
 };
@@ -28,6 +30,10 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
+
+/// The refusal of a target for a snapshot file of an earlier release.
+const LEGACY_TARGET_PROBLEM: &str = "a backup in this early format can be restored only to its last \
+    block: restore it whole, and save a new backup of that node";
 
 /// An opened backup of this or an earlier release.
 pub struct BackupReader {
@@ -132,6 +138,14 @@ impl BackupReader {
     /// Reads the backup up to its position, and checks only the checksums. Returns `None` for a
     /// backup without a genesis.
     pub fn into_overview(self) -> Result<Option<BackupOverview>, StorageError> {
+        self.into_overview_for_target(None)
+    }
+
+    /// Like [`Self::into_overview`], but fails unless the backup reaches `target`.
+    pub fn into_overview_for_target(
+        self,
+        target: Option<RestoreTarget>,
+    ) -> Result<Option<BackupOverview>, StorageError> {
         let OpenedBackupFile::Parts(mut file) = self.content else { return Ok(None) };
         let Some(mut genesis) = self.genesis else { return Ok(None) };
         if !genesis.has_accounts() {
@@ -145,8 +159,20 @@ impl BackupReader {
         }
 
         let mut backup = BackupPartSequence::from_first_file(file, self.files, None)?;
+        let mut planner = target.map(|_| RestorePlanner::new(&genesis, backup.plan, target));
         let mut attachments = Vec::new();
         while let Some(part) = backup.read_part_or_attachment()? {
+            match (&part, &mut planner) {
+                (StateTransferPart::Blocks(range), Some(planner)) => {
+                    let records = EncodedBlockRecord::decode_all(&range.records)?;
+                    planner.add_blocks(&records, &mut |_| Ok(()))?;
+                }
+                (StateTransferPart::Position(position), Some(planner)) => {
+                    planner.finish(position, &mut |_| Ok(()))?;
+                }
+                _ => {}
+            }
+
             match part {
                 StateTransferPart::Attachment(attachment) => attachments.push(attachment),
                 StateTransferPart::Position(position) => {
@@ -172,22 +198,50 @@ impl BackupReader {
         genesis: Option<&ClusterGenesis>,
         progress: &mut dyn FnMut(StateTransferProgress),
     ) -> Result<VerifiedBackup, StorageError> {
+        Ok(self.verify_restore(genesis, None, progress)?.0)
+    }
+
+    /// Like [`Self::verify`], but also describes the chain that a restore gives. With a `target`,
+    /// it checks the state root of that block instead of the last one's, if the backup has that
+    /// state. There is no description without a genesis, or of a snapshot of an earlier release.
+    pub fn verify_restore(
+        self,
+        genesis: Option<&ClusterGenesis>,
+        target: Option<RestoreTarget>,
+        progress: &mut dyn FnMut(StateTransferProgress),
+    ) -> Result<(VerifiedBackup, Option<RestorePreview>), StorageError> {
         let backup = match self.content {
             OpenedBackupFile::Parts(file) => {
                 BackupPartSequence::from_first_file(file, self.files, self.genesis)?
             }
+            OpenedBackupFile::LegacySnapshot(_) if target.is_some() => {
+                return Err(unreachable_error(LEGACY_TARGET_PROBLEM));
+            }
             OpenedBackupFile::LegacySnapshot(input) => {
                 let meta = snapshot::verify_legacy_snapshot(input, &self.path)?;
-                return VerifiedBackup::from_legacy_snapshot(&meta, genesis);
+                return Ok((VerifiedBackup::from_legacy_snapshot(&meta, genesis)?, None));
             }
         };
+        let mut check = match genesis.or(backup.genesis.as_ref()) {
+            Some(genesis) => {
+                Some(BackupRestoreCheck::new(RestorePlanner::new(genesis, backup.plan, target)))
+            }
+            None if target.is_some() => {
+                return Err(unreachable_error("the backup has no genesis: add --genesis"));
+            }
+            None => None,
+        };
+
         let StateTransferPlan { keys, head, first_block, .. } = backup.plan;
         let mut meter =
             BackupProgressMeter::new(2 * keys, (head + 1).saturating_sub(first_block), progress);
-        match backup.files {
-            Some(_) => verify_backup_files(backup, genesis, &mut meter),
-            None => verify_backup_stream(backup, genesis, &*self.workspace, &mut meter),
-        }
+        let verified = match backup.files {
+            Some(_) => verify_backup_files(backup, genesis, check.as_mut(), &mut meter),
+            None => {
+                verify_backup_stream(backup, genesis, check.as_mut(), &*self.workspace, &mut meter)
+            }
+        }?;
+        Ok((verified, check.and_then(|check| check.preview)))
     }
 }
 
@@ -251,6 +305,25 @@ impl BackupStore<'_> {
         }
     }
 
+    /// Like [`Self::stage_backup`], but writes only the blocks up to `target`. The transactions of
+    /// the later blocks and of the pool go to `dropped`.
+    ///
+    /// # Errors
+    /// [`StorageError::RestoreTargetUnreachable`] when the backup does not reach the target.
+    pub fn stage_backup_up_to(
+        &self,
+        backup: BackupReader,
+        target: RestoreTarget,
+        dropped: Option<&mut DroppedTransactionsFile>,
+        progress: &mut dyn FnMut(StateTransferProgress),
+    ) -> Result<PartialRestore, StorageError> {
+        let OpenedBackupFile::Parts(file) = backup.content else {
+            return Err(unreachable_error(LEGACY_TARGET_PROBLEM));
+        };
+        let parts = BackupPartSequence::from_first_file(file, backup.files, None)?;
+        PartialRestore::read(self.store, parts, target, dropped, progress)
+    }
+
     fn stage_legacy_snapshot(&self, file: &Path) -> Result<StagedGeneration, StorageError> {
         let old = self.store.database();
         let generation = self.store.next_generation();
@@ -267,6 +340,20 @@ impl BackupStore<'_> {
         progress: &mut dyn FnMut(StateTransferProgress),
     ) -> Result<StagedGeneration, StorageError> {
         let mut download = self.store.transfers().start_download(backup.plan)?;
+        let position = self.read_parts(&mut backup, &mut |part| {
+            download.write_part(part)?;
+            progress(download.progress());
+            Ok(())
+        })?;
+        download.finish(&position).map_err(|error| backup.attribute_to_current_file(error))
+    }
+
+    /// Passes the parts of a backup's chain to `write`, and returns the position that ends it.
+    pub(super) fn read_parts(
+        &self,
+        backup: &mut BackupPartSequence,
+        write: &mut dyn FnMut(StateTransferPart) -> Result<(), StateTransferError>,
+    ) -> Result<StateMachineMetadata, StorageError> {
         let position = loop {
             match backup.read_part_or_attachment()? {
                 None => {
@@ -276,12 +363,11 @@ impl BackupStore<'_> {
                 Some(StateTransferPart::Attachment(attachment)) => {
                     self.store.dir().restore_state_retention(&attachment)?;
                 }
-                Some(part) => download.write_part(part).map_err(|error| match error {
+                Some(part) => write(part).map_err(|error| match error {
                     StateTransferError::Storage(error) => backup.attribute_to_current_file(error),
                     error => damaged_backup_error(backup.file.path(), error),
                 })?,
             }
-            progress(download.progress());
         };
         if backup.read_part()?.is_some() {
             return Err(damaged_backup_error(
@@ -289,7 +375,7 @@ impl BackupStore<'_> {
                 "the file has unexpected trailing data",
             ));
         }
-        download.finish(&position).map_err(|error| backup.attribute_to_current_file(error))
+        Ok(position)
     }
 }
 

@@ -76,7 +76,7 @@ pub fn save_backup_to_remote(
         None => {
             let files = without_verified_files(&manifest, reused.as_ref()).remote_file_list(store);
             let backup = BackupPartSequence::from_files(files, source.datadir())?;
-            verify_backup_files(backup, Some(genesis), &mut meter)?;
+            verify_backup_files(backup, Some(genesis), None, &mut meter)?;
         }
     }
     let saved = SavedBackup::new(genesis, &manifest.plan, save.position.head.0, bytes);

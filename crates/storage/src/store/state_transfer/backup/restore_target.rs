@@ -1,5 +1,6 @@
 //! The last block of a restored chain, as an operator names it.
 
+use alloy_consensus::Header;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 /// The choice of a restored chain's last block.
@@ -9,6 +10,16 @@ pub enum RestoreTarget {
     Block(u64),
     /// The last block at or before this time, in seconds since 1970.
     Time(u64),
+}
+
+impl RestoreTarget {
+    /// Returns whether a block is at or before the target.
+    pub(super) fn includes(self, header: &Header) -> bool {
+        match self {
+            Self::Block(number) => header.number <= number,
+            Self::Time(seconds) => header.timestamp <= seconds,
+        }
+    }
 }
 
 /// Formats seconds since 1970 as in `2027-01-10T02:20:44Z`. A time after the year 9999 stays a

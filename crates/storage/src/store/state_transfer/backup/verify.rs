@@ -3,12 +3,14 @@
 //! The first pass checks the order of the parts, the chain of blocks, the position, and the state
 //! root at the base block. It also merges the diffs, which follow the state. A second pass
 //! hashes the state with these diffs applied, for the root at the last block. Diffs that do not fit
-//! into memory take further passes, each for a range of partitions.
+//! into memory take further passes, each for a range of partitions. For a restore to an earlier
+//! block, that block takes the place of the last.
 
 use super::{
-    BackupProgressMeter,
+    BackupProgressMeter, RestorePreview,
     diff_spool::StateDiffSpool,
     multi_file_reader::BackupPartSequence,
+    restore_planner::{RestorePlanner, invalid_position_error},
     state_root::{MergedStateChanges, StreamingStateHasher},
 };
 use crate::{
@@ -22,11 +24,9 @@ use crate::{
 };
 use alloy_primitives::{B256, keccak256};
 use blockraft_genesis::{ClusterGenesis, GenesisWorkspace};
-use blockraft_primitives::{
-    DevelopmentChainState, PoolTransactionRecord, RaftLogPosition, StateDiff, StoredClusterSettings,
-};
+use blockraft_primitives::{PoolTransactionRecord, RaftLogPosition, StateDiff};
 use blockraft_trie::{SubtrieRoot, assemble_state_root};
-use std::{collections::BTreeSet, fmt::Display, path::Path, sync::mpsc::Receiver};
+use std::{collections::BTreeSet, path::Path, sync::mpsc::Receiver};
 
 /// The approximate memory of a changed slot. An account counts as two.
 const CHANGED_KEY_BYTES: usize = 75;
@@ -44,8 +44,8 @@ pub struct VerifiedBackup {
     pub head: BlockNumberAndHash,
     /// The last log entry that the backed-up state has applied.
     pub applied_position: Option<RaftLogPosition>,
-    /// The last block whose state root was recomputed: the head, or `None` where the backup's
-    /// format or a missing genesis allows no such check.
+    /// The last block whose state root was recomputed, or `None` where the backup's format or a
+    /// missing genesis allows no such check.
     pub last_verified_root_block: Option<u64>,
 }
 
@@ -66,15 +66,28 @@ impl VerifiedBackup {
     }
 }
 
+/// The description of a restore, which the first pass of a verification fills in.
+pub(super) struct BackupRestoreCheck {
+    planner: RestorePlanner,
+    pub(super) preview: Option<RestorePreview>,
+}
+
+impl BackupRestoreCheck {
+    pub(super) fn new(planner: RestorePlanner) -> Self {
+        Self { planner, preview: None }
+    }
+}
+
 /// Verifies a backup that is stored in files, reading them once for each verification pass.
 pub(super) fn verify_backup_files(
     mut backup: BackupPartSequence,
     genesis: Option<&ClusterGenesis>,
+    restore: Option<&mut BackupRestoreCheck>,
     meter: &mut BackupProgressMeter<'_>,
 ) -> Result<VerifiedBackup, StorageError> {
-    let (mut verified, next) = run_first_pass(&mut backup, genesis, meter, &mut |_| {})?;
-    if next.is_some() {
-        verified.last_verified_root_block = Some(verified.head.0);
+    let (mut verified, next) = run_first_pass(&mut backup, genesis, restore, meter, &mut |_| {})?;
+    if let Some(pass) = &next {
+        verified.last_verified_root_block = Some(pass.head.0);
     }
     run_head_root_passes(&backup, next, meter).map(|()| verified)
 }
@@ -93,7 +106,7 @@ pub(super) fn verify_growing_file(
     wait_for_part();
     let mut ignore = |_| {};
     let mut meter = BackupProgressMeter::new(0, 0, &mut ignore);
-    let (_, next) = run_first_pass(&mut backup, None, &mut meter, &mut |_| wait_for_part())?;
+    let (_, next) = run_first_pass(&mut backup, None, None, &mut meter, &mut |_| wait_for_part())?;
     Ok((backup, next))
 }
 
@@ -122,6 +135,7 @@ pub(super) fn run_head_root_passes(
 pub(super) fn verify_backup_stream(
     mut backup: BackupPartSequence,
     genesis: Option<&ClusterGenesis>,
+    restore: Option<&mut BackupRestoreCheck>,
     workspace: &dyn GenesisWorkspace,
     meter: &mut BackupProgressMeter<'_>,
 ) -> Result<VerifiedBackup, StorageError> {
@@ -136,18 +150,23 @@ pub(super) fn verify_backup_stream(
         }
         _ => {}
     };
-    let (mut verified, mut next) = run_first_pass(&mut backup, genesis, meter, &mut retain)?;
+    let (mut verified, mut next) =
+        run_first_pass(&mut backup, genesis, restore, meter, &mut retain)?;
 
     while let Some(mut pass) = next {
         state.for_each(|range| pass.hasher.add_range(range))?;
         if let Some(changes) = &mut pass.next_pass_changes {
+            let mut number = base;
             diffs.for_each(|diff| {
-                changes.add_diff(diff);
+                number += 1;
+                if number <= pass.head.0 {
+                    changes.add_diff(diff);
+                }
                 Ok(())
             })?;
         }
+        verified.last_verified_root_block = Some(pass.head.0);
         next = pass.finish()?;
-        verified.last_verified_root_block = Some(verified.head.0);
     }
     Ok(verified)
 }
@@ -155,11 +174,13 @@ pub(super) fn verify_backup_stream(
 fn run_first_pass(
     backup: &mut BackupPartSequence,
     genesis: Option<&ClusterGenesis>,
+    restore: Option<&mut BackupRestoreCheck>,
     meter: &mut BackupProgressMeter<'_>,
     after_part: &mut dyn FnMut(StateTransferPart),
 ) -> Result<(VerifiedBackup, Option<BackupStateRootPass>), StorageError> {
     let embedded = backup.genesis.take();
     let mut verifier = BackupVerifier::new(backup.plan, embedded.as_ref().or(genesis))?;
+    verifier.restore = restore;
     meter.set_next_block(backup.plan.first_block);
     while let Some(part) = backup.read_part()? {
         meter.record_part(&part);
@@ -179,8 +200,11 @@ pub(super) struct BackupVerifier<'a> {
     hasher: StreamingStateHasher,
     /// The state root in the header of the base block, once that is known.
     base_root: Option<B256>,
-    /// The last block so far, and its state root.
-    last_block: Option<(BlockNumberAndHash, B256)>,
+    /// The last block so far.
+    last_block: Option<BlockNumberAndHash>,
+    restore: Option<&'a mut BackupRestoreCheck>,
+    /// The number and the state root of the last block in [`Self::changes`].
+    last_merged_block: Option<(u64, B256)>,
     changes: MergedStateChanges,
     /// The hashes of the development state's parts so far.
     development_parts: BTreeSet<B256>,
@@ -204,6 +228,8 @@ impl<'a> BackupVerifier<'a> {
             hasher: StreamingStateHasher::new(MergedStateChanges::new(0, 0)),
             base_root: base.map(|genesis| genesis.header.state_root),
             last_block: None,
+            restore: None,
+            last_merged_block: None,
             changes: MergedStateChanges::new(0, buffer_bytes() / CHANGED_KEY_BYTES),
             development_parts: BTreeSet::new(),
             head: None,
@@ -244,9 +270,9 @@ impl<'a> BackupVerifier<'a> {
             None => return Err(unexpected_part_error()),
         }
         let last_verified_root_block = self.base_root.map(|_| base.0);
-        let pass = self.last_block.filter(|_| head.0 > base.0).map(|(_, state_root)| {
-            BackupStateRootPass::new(self.changes, base.0, (head.0, state_root), Vec::new())
-        });
+        let pass = self
+            .last_merged_block
+            .map(|last| BackupStateRootPass::new(self.changes, base.0, last, Vec::new()));
         Ok((
             VerifiedBackup {
                 genesis_hash,
@@ -266,7 +292,7 @@ impl<'a> BackupVerifier<'a> {
             let number = record.number();
             let hash = record.hash();
             let follows = match self.last_block {
-                Some(((last, parent), _)) => number == last + 1 && record.parent_hash() == parent,
+                Some((last, parent)) => number == last + 1 && record.parent_hash() == parent,
                 None if base.1 == genesis => {
                     number == first_block && record.parent_hash() == genesis
                 }
@@ -279,29 +305,40 @@ impl<'a> BackupVerifier<'a> {
             if number == base.0 {
                 self.base_root = Some(record.state_root());
             }
-            self.last_block = Some(((number, hash), record.state_root()));
+            self.last_block = Some((number, hash));
         }
-        decode_diffs_above_base(base.0, range, &records)?
-            .iter()
-            .for_each(|(_, _, diff)| self.changes.add_diff(diff));
+
+        let kept_count = match &mut self.restore {
+            Some(restore) => restore.planner.add_blocks(&records, &mut |_| Ok(()))?,
+            None => records.len(),
+        };
+        let diffs = decode_diffs_above_base(base.0, range, &records)?;
+        let kept_above_base =
+            records[..kept_count].iter().filter(|record| record.number() > base.0);
+        for (record, (_, _, diff)) in kept_above_base.zip(&diffs) {
+            self.changes.add_diff(diff);
+            self.last_merged_block = Some((record.number(), record.state_root()));
+        }
         Ok(())
     }
 
     fn add_position(&mut self, position: &StateMachineMetadata) -> Result<(), StorageError> {
-        if position.head != self.last_block.map_or(self.plan.base, |(last, _)| last) {
+        if position.head != self.last_block.unwrap_or(self.plan.base) {
             return Err(unexpected_part_error());
         }
-        let settings =
-            StoredClusterSettings::from_json(&position.settings).map_err(invalid_position_error)?;
+        let settings = position.decode_settings()?;
         if let Some(genesis) = self.genesis {
             genesis.settings(settings).map_err(invalid_position_error)?;
         }
-        DevelopmentChainState::from_bytes(&position.development).map_err(invalid_position_error)?;
+        position.decode_development()?;
         if !position.separate_development_parts()?.is_subset(&self.development_parts) {
             return Err(unexpected_part_error());
         }
         for record in &position.pool {
             PoolTransactionRecord::decode(record).map_err(invalid_position_error)?;
+        }
+        if let Some(restore) = &mut self.restore {
+            restore.preview = Some(restore.planner.finish(position, &mut |_| Ok(()))?);
         }
         self.head = Some(position.head);
         self.applied = position.applied.position;
@@ -347,8 +384,11 @@ impl BackupStateRootPass {
             }
             (StateTransferPart::Blocks(range), Some(changes)) if range.last > self.base => {
                 let records = EncodedBlockRecord::decode_all(&range.records)?;
-                let diffs = decode_diffs_above_base(self.base, range, &records)?;
-                diffs.iter().for_each(|(_, _, diff)| changes.add_diff(diff));
+                for (number, _, diff) in decode_diffs_above_base(self.base, range, &records)? {
+                    if number <= self.head.0 {
+                        changes.add_diff(&diff);
+                    }
+                }
             }
             _ => {}
         }
@@ -396,8 +436,4 @@ fn verify_state_root(
 fn decode_state_range(range: &EncodedStateRange) -> Result<StateDiff, StorageError> {
     alloy_rlp::decode_exact(&range.diff)
         .map_err(|error| StorageError::corrupt("the state", error.to_string()))
-}
-
-fn invalid_position_error(error: impl Display) -> StorageError {
-    StorageError::corrupt("the backup's Raft log position", error.to_string())
 }
