@@ -138,11 +138,14 @@ impl ObservedCluster {
         let is_upgrade =
             |state: &ObservedState| state.needs_upgrade && state.data == MachineData::Own;
         if !self.is_backup_settled && self.find(|_, state| is_upgrade(state)).is_some() {
-            let source = self.find(|_, state| state.data == MachineData::Own && state.is_serving);
-            let source = source.or_else(|| {
-                self.find(|_, state| state.data == MachineData::Own && state.is_running)
+            // The previous release need not read a backup of the new one.
+            let sources = self.reachable().filter(|(.., state)| {
+                state.data == MachineData::Own && (state.is_serving || state.is_running)
             });
-            return Some(source.map_or(Stop(RolloutObstacle::NoBackup), |index| {
+            let source = sources.min_by_key(|(.., state)| {
+                (!state.is_serving, !(state.needs_upgrade || state.is_held_back))
+            });
+            return Some(source.map_or(Stop(RolloutObstacle::NoBackup), |(index, ..)| {
                 Take(RolloutStep::SaveBackup(index))
             }));
         }

@@ -55,6 +55,16 @@ fn upgrade_saves_a_backup_first_and_restarts_the_leader_last() {
 }
 
 #[test]
+fn backup_before_an_upgrade_comes_from_the_previous_release() {
+    let (mut world, mut folder) = founded(3);
+    folder.edit(|folder| folder.release += 1);
+    let mut cluster = observe_once(&mut world, &folder);
+    cluster.machines[0].state.as_mut().unwrap().needs_upgrade = false;
+    let (plan, _) = cluster.preview();
+    assert!(plan.contains(&RolloutStep::SaveBackup(1)), "{plan:?}");
+}
+
+#[test]
 fn dead_machine_blocks_only_the_restarts_that_need_it() {
     for (voter_count, restart_count) in [(3, 0), (5, 4)] {
         let (mut world, mut folder) = founded(voter_count);
