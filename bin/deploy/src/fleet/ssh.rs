@@ -16,12 +16,14 @@ const AS_ROOT: &str = r#"[ "$(id -u)" = 0 ] || set -- sudo -n "$@"; exec "$@""#;
 const ERROR_LINE_COUNT_MAX: usize = 4;
 /// The errors of `ssh` and `sudo` when a live machine refuses the operator, with the remedies. The
 /// exit code of `ssh` is the same as for a dead machine.
-const REFUSALS: [(&str, &str); 4] = [
+const REFUSALS: [(&str, &str); 5] = [
     ("Host key verification failed", "connect once with `ssh`, and check the machine's host key"),
     ("Permission denied (", "`ssh` must log in without a question: add your key to its agent"),
     ("Too many authentication failures", "name your key with `IdentityFile` and `IdentitiesOnly`"),
-    ("sudo: ", "log in as root, or as a user whose `sudo` needs no password"),
+    ("sudo: ", SUDO_REMEDY),
+    ("sudo-rs: ", SUDO_REMEDY),
 ];
+const SUDO_REMEDY: &str = "log in as root, or as a user whose `sudo` needs no password";
 
 /// Returns the command that runs `script`, which must be one line. The `arguments` stay text.
 pub(super) fn command(host: &HostName, script: &str, arguments: &[&str]) -> Command {
@@ -163,6 +165,7 @@ mod tests {
             ("root@a: Permission denied (publickey,password).", true),
             ("Received disconnect from ::1 port 22:2: Too many authentication failures", true),
             ("sudo: a password is required", true),
+            ("sudo-rs: interactive authentication is required", true),
             ("ssh: connect to host a port 22: Permission denied", false),
             ("ssh: connect to host a port 22: Connection timed out", false),
         ] {
