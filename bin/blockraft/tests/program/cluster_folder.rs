@@ -229,6 +229,21 @@ fn node_ids_are_never_used_again() {
 }
 
 #[test]
+fn balancer_names_its_servers_after_their_machines() {
+    let place = Workplace::with_cluster();
+    place.succeed("cluster add --dir prod --balancer lb=192.0.2.9");
+    place.succeed("cluster add --dir prod --replace 2 node2=192.0.2.2");
+    let haproxy = place.read("prod/lb/haproxy.cfg");
+    for (line, count) in [
+        ("  server node2 192.0.2.2:8544 id 4\n", 4),
+        ("eq 4 } { srv_is_up(readiness/node2) }\n", 2),
+        ("node4", 0),
+    ] {
+        assert_eq!(haproxy.matches(line).count(), count, "{line}: {haproxy}");
+    }
+}
+
+#[test]
 fn firewalls_admit_each_party_only_to_its_ports() {
     let place = Workplace::new();
     place.succeed(&init_line("--clients 2001:db8:c::/48 --operators 203.0.113.7"));

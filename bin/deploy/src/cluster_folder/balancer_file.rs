@@ -11,7 +11,8 @@ const HAPROXY_TEMPLATE: &str = include_str!("../../../../etc/balancers/haproxy.c
 
 /// Repeats each line about the template's first server for every forwarder. HAProxy listens on the
 /// forwarders' port, so that clients keep their URL. A server's `id` decides which clients it gets,
-/// so it is the node id, which outlasts changes of the others.
+/// so it is the node id, which outlasts changes of the others. Its name, which logs and alerts show,
+/// is the machine's.
 pub(super) fn haproxy_config(inventory: &ClusterInventory, balancer: &KnownMachine) -> String {
     let description = &inventory.description;
     let mut text =
@@ -37,7 +38,7 @@ pub(super) fn haproxy_config(inventory: &ClusterInventory, balancer: &KnownMachi
                 // HAProxy does not start while a name cannot be looked up.
                 let address = SocketAddr::new(member.addresses[0], CLUSTER_PORT_DEFAULT);
                 text += &line
-                    .replace("node1", &format!("node{id}"))
+                    .replace("node1", member.host.as_str())
                     .replace(" eq 1 ", &format!(" eq {id} "))
                     .replace("127.0.0.1:8545 id 1", &format!("{address} id {id}"));
                 text += "\n";
