@@ -74,7 +74,7 @@ fn run_add(args: &ClusterAddArgs, format: OutputFormat) -> anyhow::Result<()> {
         _ => DescribedRole::Voter,
     };
     let mut folder = ClusterFolder::open(&args.dir)?;
-    folder.inventory.add(&args.machine, role, args.replace)?;
+    folder.inventory.add(&args.machine, role, args.replace.as_ref())?;
     let changed = folder.save(MEMBER_CERT_DAYS_DEFAULT)?;
     print_summary(&folder, &changed, true, format);
     Ok(())
@@ -82,7 +82,7 @@ fn run_add(args: &ClusterAddArgs, format: OutputFormat) -> anyhow::Result<()> {
 
 fn run_remove(args: &ClusterRemoveArgs, format: OutputFormat) -> anyhow::Result<()> {
     let mut folder = ClusterFolder::open(&args.dir)?;
-    folder.inventory.remove(&args.host)?;
+    folder.inventory.remove(&args.machine)?;
     let changed = folder.save(MEMBER_CERT_DAYS_DEFAULT)?;
     print_summary(&folder, &changed, false, format);
     Ok(())

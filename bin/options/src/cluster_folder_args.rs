@@ -4,7 +4,7 @@ use crate::list_items::list_of;
 use blockraft_host::network_names::HostName;
 use blockraft_primitives::{IpNetwork, NodeId};
 use clap::{Args, Subcommand};
-use std::{net::IpAddr, path::PathBuf};
+use std::{fmt, net::IpAddr, path::PathBuf, str::FromStr};
 
 /// The validity of a member's certificate in days, unless `--days` is given.
 pub const MEMBER_CERT_DAYS_DEFAULT: u32 = 365;
@@ -52,10 +52,10 @@ pub struct ClusterAddArgs {
     /// The cluster's folder, as written by `blockraft cluster init`.
     #[arg(long)]
     pub dir: PathBuf,
-    /// Node id of the member whose place the machine takes. The machine gets a new id, and may
-    /// have the former member's name or address.
-    #[arg(long, value_name = "ID", conflicts_with = "balancer")]
-    pub replace: Option<NodeId>,
+    /// Node id or host name of the member whose place the machine takes. The machine gets a new id,
+    /// and may have the former member's name or address.
+    #[arg(long, value_name = "MEMBER", conflicts_with = "balancer")]
+    pub replace: Option<MachineReference>,
     /// The machine runs no member, but HAProxy in front of all forwarders.
     #[arg(long)]
     pub balancer: bool,
@@ -154,8 +154,8 @@ pub enum ClusterMachineCommand {
 /// `blockraft cluster remove`
 #[derive(Debug, Args)]
 pub struct ClusterRemoveArgs {
-    /// Host name of the member or balancer.
-    pub host: HostName,
+    /// Host name of the member or balancer, or the member's node id.
+    pub machine: MachineReference,
     /// The cluster's folder, as written by `blockraft cluster init`.
     #[arg(long)]
     pub dir: PathBuf,
@@ -180,6 +180,32 @@ pub struct MachineArg {
     pub host: HostName,
     /// The addresses that were given. If there are none, the name is looked up.
     pub addresses: Vec<IpAddr>,
+}
+
+/// A described machine. No host name is a number, so the two forms never clash.
+#[derive(Clone, Debug)]
+pub enum MachineReference {
+    /// A member's node id.
+    Id(NodeId),
+    /// The machine's name.
+    Host(HostName),
+}
+
+impl FromStr for MachineReference {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        text.parse().map(Self::Id).or_else(|_| text.parse().map(Self::Host))
+    }
+}
+
+impl fmt::Display for MachineReference {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Id(id) => write!(formatter, "node {id}"),
+            Self::Host(host) => write!(formatter, "{host}"),
+        }
+    }
 }
 
 fn parse_machine(text: &str) -> Result<MachineArg, String> {

@@ -55,7 +55,7 @@ pub use cluster_admin_args::{
 pub use cluster_folder_args::{
     ClusterAddArgs, ClusterApplyArgs, ClusterFolderArgs, ClusterInitArgs, ClusterMachineCommand,
     ClusterRemoveArgs, ClusterRenewArgs, ClusterRestoreArgs, ClusterRunArgs,
-    MEMBER_CERT_DAYS_DEFAULT, MachineArg,
+    MEMBER_CERT_DAYS_DEFAULT, MachineArg, MachineReference,
 };
 pub use cluster_settings::SettingsCommand;
 pub use container_command_args::{CheckUpgradeArgs, HealthCheckArgs};

@@ -136,13 +136,18 @@ fn repeated_commands_change_nothing() {
         "cluster add --dir prod --balancer lb=192.0.2.9",
         "cluster remove --dir prod lb",
         "cluster remove --dir prod node4",
+        "cluster add --dir prod --replace node6 node7=192.0.2.7",
+        "cluster add --dir prod --replace NODE7 node6=192.0.2.3",
+        "cluster add --dir prod --replace node1 node1=192.0.2.1",
+        "cluster add --dir prod node8=192.0.2.8",
+        "cluster remove --dir prod 10",
     ] {
         assert_ne!(place.changes_of(line), [""; 0], "{line}");
         assert_eq!(place.changes_of(line), [""; 0], "{line}");
         assert_eq!(place.changes_of(&init_line("")), [""; 0], "init after {line}");
     }
 
-    assert_eq!(place.read("prod/hosts"), "node1\nnode2\nnode6\n");
+    assert_eq!(place.read("prod/hosts"), "node2\nnode6\nnode1\n");
     assert_eq!(place.changes_of(&format!("cluster init {OPTIONS} node6 NODE1 node2")), [""; 0]);
     for former in ["node3", "node4", "lb"] {
         assert!(!place.path("prod").join(former).exists(), "{former}");

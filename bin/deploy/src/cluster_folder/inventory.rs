@@ -7,7 +7,7 @@ use super::{
 use crate::bundle::{RAFT_PORT, RPC_PORT};
 use anyhow::{Context, bail, ensure};
 use blockraft_host::network_names::HostName;
-use blockraft_options::MachineArg;
+use blockraft_options::{MachineArg, MachineReference};
 use blockraft_primitives::NodeId;
 use blockraft_terminal::terminal_output;
 use std::{
@@ -97,8 +97,9 @@ impl ClusterInventory {
         &mut self,
         given: &MachineArg,
         role: DescribedRole,
-        replaces: Option<NodeId>,
+        replaces: Option<&MachineReference>,
     ) -> anyhow::Result<()> {
+        let replaces = replaces.map(|member| self.id_to_replace(member, given)).transpose()?;
         let is_replaced = |id| self.state.former.iter().any(|machine| machine.id == Some(id));
         let is_repeated = self.description.machines.get(&given.host).is_some_and(|machine| {
             machine.addresses == given.addresses
@@ -132,19 +133,24 @@ impl ClusterInventory {
     }
 
     /// Takes a machine out of the description, unless that has been done before.
-    pub(crate) fn remove(&mut self, host: &HostName) -> anyhow::Result<()> {
-        let removed = self.description.machines.remove(host);
-        ensure!(
-            removed.is_some() || self.state.former.iter().any(|machine| machine.host == *host),
-            "{host} is not a machine of this cluster: the members are {}",
-            self.member_list()
-        );
+    pub(crate) fn remove(&mut self, machine: &MachineReference) -> anyhow::Result<()> {
+        let mut described = self.description.machines.iter();
+        let found = described.find(|(host, it)| is_meant(machine, host, it.id));
+        if let Some(host) = found.map(|(host, _)| host.clone()) {
+            self.description.machines.remove(&host);
+        } else {
+            ensure!(
+                self.state.former.iter().any(|former| is_meant(machine, &former.host, former.id)),
+                "{machine} is not a machine of this cluster: the members are {}",
+                self.member_list()
+            );
+        }
         ensure!(
             self.description
                 .machines
                 .values()
                 .any(|machine| machine.role != DescribedRole::Balancer),
-            "{host} is the only member, and cannot be removed"
+            "{machine} is the only member, and cannot be removed"
         );
         Ok(())
     }
@@ -221,6 +227,30 @@ impl ClusterInventory {
             }
         }
         warnings
+    }
+
+    /// Returns the id that `--replace` names. While a replacement under the same name has not been
+    /// applied, that name stands for the former member, so that a repeated command changes nothing.
+    fn id_to_replace(
+        &self,
+        member: &MachineReference,
+        given: &MachineArg,
+    ) -> anyhow::Result<NodeId> {
+        let host = match member {
+            MachineReference::Id(id) => return Ok(*id),
+            MachineReference::Host(host) => host,
+        };
+        let described = self.description.machines.get(host);
+        let is_repeated =
+            *host == given.host && described.is_some_and(|it| it.addresses == given.addresses);
+        let former = self.state.former.iter().filter(|former| former.host == *host);
+        let unapplied = former.clone().filter(|former| is_repeated && !former.has_left);
+
+        let id = unapplied.filter_map(|former| former.id).max();
+        let id = id.or_else(|| described?.id).or_else(|| former.filter_map(|it| it.id).max());
+        id.with_context(|| {
+            format!("{host} is not a member: the members are {}", self.member_list())
+        })
     }
 
     fn insert(&mut self, given: &MachineArg, machine: MachineDescription) -> anyhow::Result<()> {
@@ -325,6 +355,13 @@ fn look_up(host: &HostName) -> anyhow::Result<Vec<IpAddr>> {
         found.map(|it| it.ip().to_canonical()).filter(|it| is_reachable_address(*it)).collect();
     ensure!(!addresses.is_empty(), "{host} has only a local address here: {remedy}");
     Ok(addresses.into_iter().collect())
+}
+
+fn is_meant(reference: &MachineReference, host: &HostName, id: Option<NodeId>) -> bool {
+    match reference {
+        MachineReference::Id(meant) => id == Some(*meant),
+        MachineReference::Host(meant) => host == meant,
+    }
 }
 
 fn used_twice(host: &HostName) -> String {
