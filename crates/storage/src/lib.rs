@@ -83,6 +83,7 @@ pub use store::head_change_lock::HeadChangeGuard;
 pub use store::maintenance::{MaintenanceStore, MdbxEnvironmentSize};
 pub use store::read_ahead::StateKey;
 pub use store::staging_datadir::StagingDataDir;
+pub use store::state_retention::read_recorded_state_retention;
 pub use store::state_view::StateView;
 pub use store::trie_store::{TrieStore, TrieTableLock};
 pub use store::{

@@ -19,7 +19,7 @@ pub(crate) mod read_ahead;
 pub(crate) mod reverse_diff;
 pub(crate) mod staging_datadir;
 mod startup_checks;
-mod state_retention;
+pub(crate) mod state_retention;
 pub mod state_transfer;
 pub(crate) mod state_view;
 pub(crate) mod trie_store;

@@ -10,7 +10,7 @@ use crate::{
     store::state_transfer::BackupAttachment,
 };
 use blockraft_primitives::limits::STATE_HISTORY_BLOCK_COUNT_DEFAULT;
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 /// The number of blocks by which the first pruning of a directory may be late, for example during
 /// a backup.
@@ -19,6 +19,12 @@ const PRUNING_LAG_BLOCK_COUNT_MAX: u64 = 128;
 const FULL_RETENTION: &str = "full";
 /// The kind of the backup attachment that holds the record.
 const ATTACHMENT_KIND: &str = "state-retention";
+
+/// Returns the number of blocks whose state a data directory has retained in its last run;
+/// `u64::MAX` for all. Does not lock the directory.
+pub fn read_recorded_state_retention(datadir: &Path) -> Option<u64> {
+    DataDir::new(datadir).read_state_retention()
+}
 
 impl Store {
     /// Sets the number of blocks whose state is retained to `given`. Without one, it is the longer
