@@ -14,7 +14,14 @@ use jsonrpsee::{
 use reqwest::{StatusCode, redirect::Policy};
 use rustls_platform_verifier::ConfigVerifierExt;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use std::{collections::BTreeSet, io, net::IpAddr, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    io,
+    net::{IpAddr, SocketAddr},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     time::timeout,
@@ -196,6 +203,27 @@ impl RpcEndpoint {
     pub fn path_prefix(&self) -> &str {
         self.path.split('?').next().unwrap_or_default().trim_end_matches('/')
     }
+}
+
+/// Returns the certificates that a server presents to a client that asks for `name`, in DER. They
+/// are not verified.
+pub async fn fetch_server_certificates(
+    address: SocketAddr,
+    name: Option<&str>,
+) -> anyhow::Result<Vec<Vec<u8>>> {
+    let name = match name {
+        Some(name) => ServerName::try_from(name.to_owned())?,
+        None => address.ip().into(),
+    };
+    let connector =
+        tokio_rustls::TlsConnector::from(Arc::new(tls_config_accepting_any_certificate()));
+    let mut stream =
+        connector.connect(name, tokio::net::TcpStream::connect(address).await?).await?;
+    let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let certificates = presented.iter().map(|certificate| certificate.to_vec()).collect();
+    // The server may have closed the connection first.
+    let _ = stream.shutdown().await;
+    Ok(certificates)
 }
 
 /// Returns a URL that is safe to print, without the credentials and the path, which may hold a key.
