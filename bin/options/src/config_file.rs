@@ -38,7 +38,8 @@ fn read_config_file(path: &Path) -> anyhow::Result<NodeArgs> {
     load().with_context(|| format!("cannot load config file {}", path.display()))
 }
 
-fn parse_config(text: &str) -> anyhow::Result<NodeArgs> {
+/// Parses the text of a configuration file. It ignores this process's variables.
+pub fn parse_config(text: &str) -> anyhow::Result<NodeArgs> {
     let command = NodeArgs::augment_args(Command::new("node").no_binary_name(true));
     // Environment variables override the file, and were already read with the flags.
     let command = command.mut_args(|arg| arg.env(Resettable::Reset));

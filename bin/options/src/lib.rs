@@ -12,6 +12,7 @@ pub mod accounts;
 mod allowlists;
 mod anvil;
 mod backup_args;
+mod backup_defaults;
 mod chain_take_over;
 mod cluster_admin_args;
 mod cluster_folder_args;
