@@ -18,6 +18,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 import founding
+import health
 import lifetime
 import upgrade
 from deployment import Inputs, Site, step
@@ -25,7 +26,7 @@ from hosts import PATH, run
 from manual import ROOT
 from support import until
 
-SCENARIOS = {"founding": founding, "upgrade": upgrade, "lifetime": lifetime}
+SCENARIOS = {"founding": founding, "upgrade": upgrade, "lifetime": lifetime, "health": health}
 SCENARIO_SECONDS = 1800
 TOOLS = ["/lib/systemd/systemd", "apt", "curl", "dpkg-deb", "haproxy", "ip", "nft", "node", "nsenter", "openssl", "pgrep", "scp"]
 TOOLS += ["setpriv", "sshd", "sudo", "sysctl", "unshare"]

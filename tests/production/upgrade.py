@@ -84,7 +84,7 @@ def schedule_backups_with_interruption(site: Site, traffic: Traffic) -> None:
     # No backup expires during the scenario, so only a wrong deletion could remove one.
     site.describe(manual.description("backup.md#back-up-to-a-bucket").replace('"1h"', '"10s"').replace("keep = 24", "keep = 1000"))
     write_credentials(site, f"wrong-{SECRET}")
-    site.refuse(APPLY, "cannot list the bucket")
+    site.refuse(APPLY, "cannot use the bucket")
     write_credentials(site, SECRET)
 
     before = site.pids("blockraft")

@@ -4,7 +4,7 @@ use crate::variables::{Variables, parse_variables};
 use alloy_primitives::B256;
 use anyhow::{Context, ensure};
 use blockraft_host::text_file::{parse_toml, read_text_file};
-use blockraft_options::SYSTEM_SERVICE_DATADIR;
+use blockraft_options::{BucketUrl, SYSTEM_SERVICE_DATADIR};
 use blockraft_primitives::NodeId;
 use blockraft_rollout::FolderRevision;
 use serde::{Deserialize, Serialize};
@@ -19,6 +19,9 @@ pub(crate) const CONFIG_DIR: &str = "/etc/blockraft";
 pub(crate) const RPC_PORT: u16 = 8545;
 pub(crate) const RAFT_PORT: u16 = 8645;
 pub(crate) const BALANCER_ROLE: &str = "balancer";
+/// The variable of `machine.env` that has the clients' host names. Only a machine that serves HTTPS
+/// has it.
+pub(crate) const NAMES_VARIABLE: &str = "MACHINE_NAMES";
 
 pub(crate) const IDENTITY_FILE: &str = "machine.env";
 pub(crate) const FIREWALL_FILE: &str = "firewall.nft";
@@ -27,12 +30,14 @@ pub(crate) const NODE_FILE: &str = "node.toml";
 pub(crate) const FORWARDER_FILE: &str = "forward.env";
 pub(crate) const HAPROXY_FILE: &str = "haproxy.cfg";
 pub(crate) const BACKUP_FILE: &str = "backup.env";
+pub(crate) const BUCKET_AUTHORITY_FILE: &str = "bucket-ca.pem";
 pub(crate) const HTTPS_CERT_FILE: &str = "https.pem";
 /// HAProxy finds the key under this name.
 pub(crate) const HTTPS_KEY_FILE: &str = "https.pem.key";
 
 const MEMBER_FILES: [&str; 5] = [NODE_FILE, FORWARDER_FILE, "ca.pem", "node.key", "node.pem"];
-pub(crate) const OPTIONAL_FILES: [&str; 3] = [BACKUP_FILE, HTTPS_KEY_FILE, HTTPS_CERT_FILE];
+pub(crate) const OPTIONAL_FILES: [&str; 4] =
+    [BACKUP_FILE, BUCKET_AUTHORITY_FILE, HTTPS_KEY_FILE, HTTPS_CERT_FILE];
 
 /// The desired state of a machine. It holds keys, and so has no `Debug`.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,6 +109,10 @@ impl MachineIdentity {
         self.0.get(name).map_or("", String::as_str)
     }
 
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.0.contains_key(name)
+    }
+
     /// Returns the items of a variable, which are separated by commas.
     pub(crate) fn list(&self, name: &str) -> Vec<&str> {
         self.get(name).split(',').filter(|item| !item.is_empty()).collect()
@@ -170,6 +179,12 @@ pub(crate) fn installed_datadir() -> PathBuf {
 pub(crate) fn configured_datadir(config: &str) -> PathBuf {
     let config = parse_toml(config).unwrap_or_default();
     config.get("datadir").and_then(toml::Value::as_str).unwrap_or(SYSTEM_SERVICE_DATADIR).into()
+}
+
+/// Returns the prefix for scheduled backups that a `node.toml` names, as a member reports it.
+pub(crate) fn configured_backup_url(config: &str) -> Option<String> {
+    let config = parse_toml(config).ok()?;
+    Some(config.get("backup-url")?.as_str()?.parse::<BucketUrl>().ok()?.to_string())
 }
 
 #[cfg(test)]

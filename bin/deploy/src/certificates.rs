@@ -52,6 +52,13 @@ pub struct MemberTlsFiles {
     pub key: PathBuf,
 }
 
+/// A certificate and its private key, in PEM.
+#[derive(Clone, Default)]
+pub(super) struct CertifiedKey {
+    pub(super) cert: String,
+    pub(super) key: String,
+}
+
 /// A certificate authority with its private key.
 pub(super) struct CertificateAuthority {
     dir: PathBuf,
@@ -284,32 +291,39 @@ impl CertificateAuthority {
 
         let mut issued = Vec::new();
         for id in ids {
-            let name = format!("node-{id}");
             let files = member_tls_files(&self.dir, *id);
-            let mut params =
-                certificate_params(&self.cluster_name, &name, days, vec![name.clone()])?;
-            params.not_after = params.not_after.min(authority_end);
-            params.use_authority_key_identifier_extension = true;
-            params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-            params.extended_key_usages =
-                vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-            let key = KeyPair::generate()?;
-            let cert = params.signed_by(&key, &self.issuer)?;
-            self.check_member(*id, &cert.pem(), &key.serialize_pem()).with_context(|| {
-                format!(
-                    "{} is not the key of {CA_CERT_FILE} (restore the authority from a backup)",
-                    self.dir.join(CA_KEY_FILE).display()
-                )
-            })?;
+            let CertifiedKey { cert, key } = self.sign(*id, days)?;
 
             // Both are written before either is replaced, so that a full disk leaves the old pair.
-            let key_file = stage_pem_file(&files.key, &key.serialize_pem(), 0o600)?;
-            let cert_file = stage_pem_file(&files.cert, &cert.pem(), 0o644)?;
+            let key_file = stage_pem_file(&files.key, &key, 0o600)?;
+            let cert_file = stage_pem_file(&files.cert, &cert, 0o644)?;
             key_file.publish()?;
             cert_file.publish()?;
             issued.push(files);
         }
         Ok(issued)
+    }
+
+    /// Returns a new key and certificate for a member, and writes nothing.
+    pub(super) fn sign(&self, id: NodeId, days: u32) -> anyhow::Result<CertifiedKey> {
+        let name = format!("node-{id}");
+        let mut params = certificate_params(&self.cluster_name, &name, days, vec![name.clone()])?;
+        params.not_after = params.not_after.min(self.expires_at.to_datetime());
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+
+        let key = KeyPair::generate()?;
+        let cert = params.signed_by(&key, &self.issuer)?.pem();
+        let key = key.serialize_pem();
+        self.check_member(id, &cert, &key).with_context(|| {
+            format!(
+                "{} is not the key of {CA_CERT_FILE} (restore the authority from a backup)",
+                self.dir.join(CA_KEY_FILE).display()
+            )
+        })?;
+        Ok(CertifiedKey { cert, key })
     }
 }
 

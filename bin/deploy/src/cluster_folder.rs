@@ -4,6 +4,7 @@
 //! and saves the description first, so that repeating an interrupted command finishes it.
 
 mod balancer_file;
+mod bucket_file;
 mod conversion;
 mod description;
 mod folder;
@@ -14,9 +15,10 @@ mod machine_files;
 mod service_options;
 mod state;
 
-pub(crate) use description::DescribedRole;
+pub(crate) use bucket_file::read_bucket_access;
+pub(crate) use description::{DescribedRole, flatten_options};
 pub(crate) use folder::{ClusterFolder, read_inventory};
 pub(crate) use genesis_file::{GenesisFile, hash_stream};
 pub(crate) use inventory::ClusterInventory;
-pub(crate) use service_options::datadir;
+pub(crate) use service_options::{datadir, option_key, variable_name};
 pub(crate) use state::{KnownMachine, PendingRestore};

@@ -4,7 +4,12 @@
 //! carry the steps out.
 
 pub(crate) mod apply;
+mod backup_download;
+mod backup_health;
+mod command_files;
+mod health;
 mod machines;
+mod plan;
 pub(crate) mod remote_command;
 pub(crate) mod restore;
 mod session;

@@ -12,12 +12,14 @@
 //! **Terms:** a cluster's *folder* has the operator's *description*, the program's *state*, and a
 //! subfolder for each machine, whose content is that machine's *bundle*.
 
+mod bucket_access;
 mod bundle;
 pub mod certificates;
 pub mod cluster_command;
 mod cluster_folder;
 mod deadline;
 mod fleet;
+mod https_certificate;
 mod machine;
 pub mod node_config_file;
 mod protocol;

@@ -5,15 +5,22 @@
 
 mod agent;
 mod apt;
+mod catch_up;
 mod data;
 mod files;
+mod https;
+mod ineffective_options;
 mod inspection;
 mod install;
 mod member;
 mod network;
+mod operator;
 mod package;
 mod plain_http;
+mod retention;
+mod review;
 mod services;
+mod setting_changes;
 mod settings_check;
 mod system;
 
@@ -23,10 +30,11 @@ use crate::{
 };
 use anyhow::{Context, ensure};
 use blockraft_options::ClusterMachineCommand;
-use blockraft_terminal::terminal_output;
+use blockraft_terminal::terminal_output::{self, escape_for_terminal};
 use files::FileState;
 use inspection::Inspection;
 use member::LocalMember;
+use settings_check::BucketCheck;
 use std::{fs::File, path::Path, time::Duration};
 
 /// Runs `blockraft cluster machine`.
@@ -62,7 +70,14 @@ fn install_folder(
     let member = LocalMember::new()?;
     let inspection = Inspection::new(bundle, &member)?;
     inspection.ensure_installable()?;
-    inspection.check(inspection::installed_genesis_hash()?)?;
+    inspection.check(inspection::installed_genesis_hash()?, BucketCheck::Write)?;
+    let review = review::review(&inspection)?;
+    for change in &review.changes {
+        say(&escape_for_terminal(&change.to_string()));
+    }
+    for warning in review.warnings.iter().chain(&review.shortened_retentions) {
+        say(&format!("warning: {warning}"));
+    }
     for file in inspection.files.iter().filter(|file| file.state == FileState::Outdated) {
         say(&format!("updating {}", file.target.display()));
     }

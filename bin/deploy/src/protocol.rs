@@ -1,11 +1,11 @@
 //! The messages between `cluster apply` and a machine. Each is one line of JSON on the standard
 //! input or output of `ssh`. An empty line tells the machine that the operator is still there.
 
-use crate::{bundle::MachineBundle, variables::Variables};
+use crate::{bucket_access::BucketAccess, bundle::MachineBundle};
 use blockraft_node::membership::MembershipCommand;
 use blockraft_rollout::{FolderRevision, ObservedMembership, ObservedState};
 use serde::{Deserialize, Serialize};
-use std::time::Duration;
+use std::{fmt, time::Duration};
 
 /// Changes whenever a program of the earlier version would misread a message.
 pub(crate) const PROTOCOL_VERSION: u32 = 1;
@@ -54,8 +54,8 @@ pub(crate) enum MachineRequest {
 pub(crate) struct BackupSource {
     /// A URL, or a path on the machine.
     pub(crate) location: String,
-    /// The variables that give access to a bucket.
-    pub(crate) credentials: Variables,
+    #[serde(flatten)]
+    pub(crate) access: BucketAccess,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -92,12 +92,49 @@ pub(crate) struct MachineReport {
     pub(crate) lacks_genesis: bool,
     /// The reasons why the services are not ready.
     pub(crate) unready_reasons: Vec<String>,
-    /// A number that changes while the member catches up.
+    /// A number that grows while the member gets closer to its leader.
     pub(crate) progress: u64,
     /// The release of the running member.
     pub(crate) version: Option<String>,
     pub(crate) block: Option<u64>,
     pub(crate) backup: Option<BackupStatus>,
+    /// The reason why clients fail although the services are ready.
+    pub(crate) client_problem: Option<String>,
+    /// Whether the member's process has ended with an error.
+    pub(crate) has_failed: bool,
+    /// `None` from a program of release 0.9.0.
+    pub(crate) review: Option<FolderReview>,
+}
+
+/// The effects of a machine's folder that the operator should know before its installation.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct FolderReview {
+    pub(crate) changes: Vec<SettingChange>,
+    /// The changes that delete data, as text.
+    pub(crate) shortened_retentions: Vec<String>,
+    /// The options that have no effect, as text.
+    pub(crate) warnings: Vec<String>,
+}
+
+/// A setting with its old and its new value, as they may be shown.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SettingChange {
+    pub(crate) name: String,
+    pub(crate) old: String,
+    pub(crate) new: String,
+}
+
+impl fmt::Display for SettingChange {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { name, old, new } = self;
+        // The two values of a secret look the same.
+        if old == new {
+            write!(formatter, "{name} changes")
+        } else {
+            write!(formatter, "{name}: {old} -> {new}")
+        }
+    }
 }
 
 /// The space on the disk of a member's data directory.
@@ -112,6 +149,10 @@ pub(crate) struct DataDiskUsage {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct BackupStatus {
+    pub(crate) url: Option<String>,
+    pub(crate) interval_seconds: Option<u64>,
+    #[serde(default)]
+    pub(crate) is_saving: bool,
     /// The Unix time of this cluster's newest backup.
     pub(crate) newest_saved_at: Option<u64>,
     /// The last failure of a save.

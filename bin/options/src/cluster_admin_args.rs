@@ -48,8 +48,8 @@ pub enum ClusterCommand {
     /// Make the machines match the description, through `ssh`: install, change, upgrade, add and
     /// remove them, while the cluster keeps its majority.
     Apply(ClusterApplyArgs),
-    /// Show every machine, and the age of the newest backup. The exit code is 5 unless all are
-    /// ready and match the description.
+    /// Show every machine, and the age of the newest backup. The exit code is 5 unless all match
+    /// the description, clients are served, and scheduled backups succeed.
     Status(ClusterFolderArgs),
     /// Add a machine to the description: a further member, a replacement, or a balancer.
     Add(ClusterAddArgs),

@@ -88,9 +88,12 @@ pub struct ClusterApplyArgs {
     /// Upgrade without first saving a backup into the folder's `backups`.
     #[arg(long, requires = "package")]
     pub no_backup: bool,
-    /// Check every machine and show the plan, but change no service and no setting.
+    /// Check every machine and show the plan, but write nothing.
     #[arg(long)]
     pub dry_run: bool,
+    /// Shorten a retention of states, blocks or backups without a question.
+    #[arg(long)]
+    pub yes: bool,
     /// Accept that a cluster of one or two voters takes no transactions while one restarts.
     #[arg(long)]
     pub allow_pause: bool,
@@ -125,7 +128,8 @@ pub struct ClusterRunArgs {
     /// The cluster's folder, as written by `blockraft cluster init`.
     #[arg(long)]
     pub dir: PathBuf,
-    /// A command of `member`, `settings`, `key` or `snapshot`, with its arguments.
+    /// A command of `member`, `settings`, `key` or `snapshot`, with its arguments. The files that
+    /// it names are on this computer.
     #[arg(required = true, trailing_var_arg = true)]
     pub command: Vec<String>,
 }

@@ -1,10 +1,14 @@
 //! Tests of `blockraft cluster init`, `add`, `remove` and `renew`. `tests/production/` installs
 //! their folders on hosts.
 
+mod bucket;
 mod description;
 mod forwarder_tls;
+mod health;
 mod machines;
+mod plan;
 mod refusals;
+mod remote_command;
 mod safe_defaults;
 
 use crate::cluster::{

@@ -66,6 +66,8 @@ pub(crate) struct HttpsFiles {
 pub(crate) struct BackupSchedule {
     pub(crate) url: String,
     pub(crate) credentials: Option<PathBuf>,
+    /// A PEM file with the private authority that has certified the bucket's server.
+    pub(crate) authority: Option<PathBuf>,
     pub(crate) interval: Option<Value>,
     pub(crate) keep: Option<Value>,
 }
@@ -151,6 +153,11 @@ impl ClusterDescription {
         Ok(description)
     }
 
+    /// Returns the host names that clients use.
+    pub(super) fn host_names(&self) -> Vec<&str> {
+        self.names.iter().map(HostName::as_str).collect()
+    }
+
     /// Removes the option `cluster-name`, which would hide the name that a restore gives.
     pub(crate) fn remove_cluster_name(&mut self) {
         for options in
@@ -178,7 +185,7 @@ impl ClusterDescription {
 }
 
 /// Returns options by their plain keys: `rpc.txfeecap` and `[rpc] txfeecap` become `rpc-txfeecap`.
-pub(super) fn flatten_options(table: &Table) -> Table {
+pub(crate) fn flatten_options(table: &Table) -> Table {
     let mut options = Table::new();
     for (key, value) in table {
         let key = key.replace('.', "-");

@@ -2,19 +2,20 @@
 //! authority.
 
 use super::{
-    conversion,
+    bucket_file, conversion,
     description::ClusterDescription,
     generated_files::{GeneratedContent, GeneratedFile, GeneratedFileRecords, PROMETHEUS_FILE},
     genesis_file::{GenesisFile, hash_stream},
     inventory::ClusterInventory,
-    machine_files::{self, CertifiedKey, FolderInputs},
-    service_options::OptionsFile,
+    machine_files::{self, FolderInputs},
+    service_options::{self, OptionsFile},
     state::FolderState,
 };
 use crate::{
+    bucket_access::BucketAccess,
     bundle::{FIREWALL_FILE, GENESIS_FILE, HAPROXY_FILE, IDENTITY_FILE, MachineBundle},
-    certificates::{self, AUTO_CERT_VALIDITY_DAYS, CertificateAuthority},
-    variables::{Variables, parse_shell_variables},
+    certificates::{self, AUTO_CERT_VALIDITY_DAYS, CertificateAuthority, CertifiedKey},
+    https_certificate::CertificateChain,
 };
 use alloy_primitives::{B256, Keccak256, hex, keccak256};
 use anyhow::{Context, bail, ensure};
@@ -22,7 +23,7 @@ use blockraft_host::{
     network_names::HostName,
     text_file::{parse_toml, read_text_file},
 };
-use blockraft_options::DEFAULT_CLUSTER_NAME;
+use blockraft_options::{DEFAULT_CLUSTER_NAME, MEMBER_CERT_DAYS_DEFAULT};
 use blockraft_primitives::NodeId;
 use blockraft_rollout::FolderRevision;
 use blockraft_storage::{AtomicFileWriter, create_dirs_durably};
@@ -51,6 +52,8 @@ pub(crate) struct ClusterFolder {
     adopted: BTreeMap<String, B256>,
     genesis: GenesisFile,
     authority: CertificateAuthority,
+    /// The unsaved keys and certificates of new members; `None` unless this is a dry run.
+    dry_run_credentials: Option<BTreeMap<NodeId, CertifiedKey>>,
     /// Keeps other commands from changing the folder.
     _lock: Option<File>,
 }
@@ -102,6 +105,7 @@ impl ClusterFolder {
             adopted: BTreeMap::new(),
             genesis,
             authority,
+            dry_run_credentials: None,
             _lock: Some(lock),
         })
     }
@@ -149,6 +153,7 @@ impl ClusterFolder {
             adopted,
             genesis,
             authority,
+            dry_run_credentials: None,
             _lock: None,
         })
     }
@@ -161,21 +166,59 @@ impl ClusterFolder {
         &self.genesis
     }
 
-    /// Returns the variables that give access to the description's bucket.
-    pub(crate) fn bucket_credentials(&self) -> anyhow::Result<Option<Variables>> {
-        let backup = self.inventory.description.backup.as_ref();
-        let Some(file) = backup.and_then(|backup| backup.credentials.as_ref()) else {
-            return Ok(None);
+    /// Returns the access to the description's bucket, unless the description names no file for it.
+    pub(crate) fn bucket_access(&self) -> anyhow::Result<Option<BucketAccess>> {
+        bucket_file::read_bucket_access(&self.path, &self.inventory)
+    }
+
+    /// Returns the certificates of `[https]`.
+    pub(crate) fn https_chain(&self) -> anyhow::Result<Option<CertificateChain>> {
+        let Some(files) = &self.inventory.description.https else { return Ok(None) };
+        Ok(Some(CertificateChain::from_pem(&self.read_named_file(&files.certificate)?)))
+    }
+
+    /// Fails if clients would refuse the certificate of `[https]`.
+    pub(crate) fn check_https_certificate(&self) -> anyhow::Result<()> {
+        let description = &self.inventory.description;
+        let Some((files, chain)) = description.https.as_ref().zip(self.https_chain()?) else {
+            return Ok(());
         };
-        let path = self.path.join(file);
-        let variables = parse_shell_variables(&self.read_named_file(file)?)
-            .with_context(|| format!("cannot read {}", path.display()))?;
-        ensure!(
-            !variables.is_empty() && variables.keys().all(|name| name.starts_with("AWS_")),
-            "{} must have only lines such as AWS_ACCESS_KEY_ID=..",
-            path.display()
-        );
-        Ok(Some(variables))
+        chain.check(&description.host_names()).with_context(|| {
+            let path = self.path.join(&files.certificate);
+            format!("replace the certificate {}, which clients would refuse", path.display())
+        })
+    }
+
+    /// Returns the warnings about the description and the files that it names.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let mut warnings = service_options::hidden_value_warnings(&self.inventory);
+        if let Ok(Some(access)) = self.bucket_access() {
+            warnings.extend(bucket_file::unread_variable_warnings(&access));
+        }
+        if let Some(files) = &self.inventory.description.https
+            && let Ok(text) = self.read_named_file(&files.certificate)
+            && certificates::is_near_expiry(&text)
+            && self.check_https_certificate().is_ok()
+        {
+            let summary = CertificateChain::from_pem(&text).summary().unwrap_or_default();
+            warnings.push(format!("the certificate of [https], {summary}, ends soon: renew it"));
+        }
+        warnings
+    }
+
+    /// Gives the members that lack a certificate one that stays in memory, so that their machines
+    /// can check their settings. The folder must not be saved afterwards.
+    pub(crate) fn begin_dry_run(&mut self) -> anyhow::Result<()> {
+        let mut credentials = BTreeMap::new();
+        for (id, _) in self.inventory.state.members().filter(|(_, it)| it.needs_certificate) {
+            credentials.insert(id, self.authority.sign(id, MEMBER_CERT_DAYS_DEFAULT)?);
+        }
+        self.dry_run_credentials = Some(credentials);
+        Ok(())
+    }
+
+    pub(crate) const fn is_dry_run(&self) -> bool {
+        self.dry_run_credentials.is_some()
     }
 
     /// Returns the ids of the members whose certificates are near their end.
@@ -269,6 +312,7 @@ impl ClusterFolder {
     /// Saves the inventory, issues the certificates that are due, and updates the generated files.
     /// Returns the paths of those that have changed.
     pub(crate) fn save(&mut self, certificate_days: u32) -> anyhow::Result<Vec<String>> {
+        assert!(!self.is_dry_run(), "a dry run writes nothing");
         let mut records = GeneratedFileRecords::read(&self.path)?;
         self.update_state()?;
         records.check(&self.render(&self.inventory)?, &self.adopted)?;
@@ -350,7 +394,7 @@ impl ClusterFolder {
             ca: self.authority.pem(),
             credentials: self.read_credentials()?,
             https: https.transpose()?,
-            bucket: self.bucket_credentials()?,
+            bucket: self.bucket_access()?,
         };
         let mut files = machine_files::render(inventory, &self.genesis, &inputs)?;
 
@@ -394,7 +438,8 @@ impl ClusterFolder {
         for (id, member) in self.inventory.state.members() {
             let files = certificates::member_tls_files(&self.path.join(CERTIFICATES_DIR), id);
             let credentials = if member.needs_certificate {
-                CertifiedKey::default()
+                let unsaved = self.dry_run_credentials.as_ref().and_then(|all| all.get(&id));
+                unsaved.cloned().unwrap_or_default()
             } else {
                 let (cert, key) = (read(&files.cert)?, read(&files.key)?);
                 self.authority.check_member(id, &cert, &key).with_context(|| {

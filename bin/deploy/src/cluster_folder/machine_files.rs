@@ -14,11 +14,13 @@ use super::{
     state::KnownMachine,
 };
 use crate::{
+    bucket_access::BucketAccess,
     bundle::{
-        BACKUP_FILE, FIREWALL_FILE, GENESIS_FILE, HAPROXY_FILE, HTTPS_CERT_FILE, HTTPS_KEY_FILE,
-        IDENTITY_FILE, RAFT_PORT, RPC_PORT,
+        BACKUP_FILE, BUCKET_AUTHORITY_FILE, CONFIG_DIR, FIREWALL_FILE, GENESIS_FILE, HAPROXY_FILE,
+        HTTPS_CERT_FILE, HTTPS_KEY_FILE, IDENTITY_FILE, NAMES_VARIABLE, RAFT_PORT, RPC_PORT,
     },
-    variables::{Variables, format_variables, parse_variables},
+    certificates::CertifiedKey,
+    variables::{format_variables, parse_variables},
 };
 use anyhow::{Context, ensure};
 use blockraft_options::CLUSTER_PORT_DEFAULT;
@@ -44,20 +46,13 @@ BLOCKRAFT_MEMBER_TLS_CERT=/etc/blockraft/node.pem
 BLOCKRAFT_MEMBER_TLS_KEY=/etc/blockraft/node.key
 ";
 
-/// A certificate and its private key, in PEM.
-#[derive(Default)]
-pub(super) struct CertifiedKey {
-    pub(super) cert: String,
-    pub(super) key: String,
-}
-
 /// The content of the files from which the machines' are derived.
 pub(super) struct FolderInputs<'a> {
     pub(super) ca: &'a str,
     /// Has an entry for each member.
     pub(super) credentials: BTreeMap<NodeId, CertifiedKey>,
     pub(super) https: Option<CertifiedKey>,
-    pub(super) bucket: Option<Variables>,
+    pub(super) bucket: Option<BucketAccess>,
 }
 
 /// Returns every generated file of the cluster's folder.
@@ -75,11 +70,18 @@ pub(super) fn render<'a>(
             own.extend([(HTTPS_CERT_FILE, Data, cert.clone()), (HTTPS_KEY_FILE, Key, key.clone())]);
         }
         if let Some(bucket) = inputs.bucket.as_ref().filter(|_| machine.id.is_some()) {
-            own.push((BACKUP_FILE, Key, format_variables(bucket)));
+            let path = format!("{CONFIG_DIR}/{BUCKET_AUTHORITY_FILE}");
+            own.push((
+                BACKUP_FILE,
+                Key,
+                format_variables(&bucket.variables_with_authority_at(&path)),
+            ));
+            own.extend(bucket.authority.clone().map(|pem| (BUCKET_AUTHORITY_FILE, Data, pem)));
         }
         let optional: Vec<_> = own.iter().map(|(name, ..)| *name).collect();
         let identity = identity_variables(inventory, machine)
-            + &format!("MACHINE_FILES={}\n", optional.join(","));
+            + &format!("MACHINE_FILES={}\n", optional.join(","))
+            + &names_variable(inventory, machine);
         own.push((INSTALL_FILE, Script, INSTALL_SCRIPT.to_owned()));
 
         if let Some(id) = machine.id {
@@ -221,6 +223,18 @@ pub(super) fn member_firewall(inventory: &ClusterInventory) -> String {
 pub(super) fn admit_leaving(inventory: &ClusterInventory, firewall: &str) -> String {
     let rules: String = inventory.state.leaving().map(machine_rules).collect();
     firewall.replacen(LOOPBACK_RULE, &format!("{LOOPBACK_RULE}{rules}"), 1)
+}
+
+/// Returns the line with the names that a machine's certificate for HTTPS must have.
+fn names_variable(inventory: &ClusterInventory, machine: &KnownMachine) -> String {
+    let serves_https = match machine.id {
+        Some(_) => forwarder_serves_https(inventory, machine),
+        None => balancer_file::serves_https(inventory, machine),
+    };
+    if !serves_https {
+        return String::new();
+    }
+    format!("{NAMES_VARIABLE}={}\n", inventory.description.host_names().join(","))
 }
 
 fn member_variables(inventory: &ClusterInventory, id: NodeId, member: &KnownMachine) -> String {

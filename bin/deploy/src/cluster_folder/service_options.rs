@@ -186,6 +186,32 @@ impl OptionsFile {
     }
 }
 
+/// Returns a warning for each value of `[backup]` and `[https]` that an option of all members hides.
+pub(super) fn hidden_value_warnings(inventory: &ClusterInventory) -> Vec<String> {
+    let description = &inventory.description;
+    let mut warnings = Vec::new();
+    for (table, prefix, generated, hiding_table, options) in [
+        ("backup", "backup-", generated_node_options(inventory), "options", &description.options),
+        (
+            "https",
+            "http-tls-",
+            generated_forwarder_options(inventory),
+            "forwarder",
+            &description.forwarder,
+        ),
+    ] {
+        for (key, value) in flatten_options(options) {
+            if key.starts_with(prefix) && generated.get(&key).is_some_and(|own| *own != value) {
+                warnings.push(format!(
+                    "a value of [{table}] has no effect, because `{key}` of [{hiding_table}] takes \
+                     precedence: remove one of them"
+                ));
+            }
+        }
+    }
+    warnings
+}
+
 /// Returns a member's data directory.
 pub(crate) fn datadir(inventory: &ClusterInventory, host: &HostName) -> String {
     let options = OptionsFile::Node.options(inventory, host);
@@ -238,12 +264,13 @@ fn listen_address(inventory: &ClusterInventory) -> IpAddr {
 }
 
 /// Returns the variable of an option. A key in capitals, such as `RUST_LOG`, is one.
-pub(super) fn variable_name(key: &str) -> String {
+pub(crate) fn variable_name(key: &str) -> String {
     let name = key.to_ascii_uppercase().replace('-', "_");
     if name == key { name } else { format!("{VARIABLE_PREFIX}{name}") }
 }
 
-fn option_key(variable: &str) -> String {
+/// Returns the option of a variable, or the name itself if it is not one of this program.
+pub(crate) fn option_key(variable: &str) -> String {
     let option = variable.strip_prefix(VARIABLE_PREFIX);
     option.map_or_else(|| variable.to_owned(), |name| name.to_ascii_lowercase().replace('_', "-"))
 }

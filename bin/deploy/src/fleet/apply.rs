@@ -1,32 +1,43 @@
 //! `blockraft cluster apply`: makes the machines match the description.
 
 use super::{
+    health,
     machines::{Fleet, FleetMachine},
+    plan::{self, Plan},
     steps,
-    wording::{describe_obstacle, describe_problem, describe_step, is_visible, member_name},
+    wording::{
+        describe_obstacle, describe_problem, describe_step, is_visible, member_name,
+        remedy_for_failed_member,
+    },
 };
 use crate::{cluster_folder::ClusterFolder, deadline::Deadline};
 use anyhow::{anyhow, bail, ensure};
 use blockraft_options::{ClusterApplyArgs, MEMBER_CERT_DAYS_DEFAULT};
-use blockraft_rollout::{RolloutDecision, RolloutObstacle, RolloutStep};
+use blockraft_rollout::{RolloutDecision, RolloutStep};
 use blockraft_terminal::terminal_output::{self, OutputFormat, escape_for_terminal};
 use serde::Serialize;
-use std::{thread, time::Duration};
+use std::{collections::BTreeMap, thread, time::Duration};
 
-/// How long an obstacle may last. The timer restarts with each step, and with any progress of a
-/// member that catches up.
+/// How long an obstacle may last. The timer restarts with each step, and whenever a member gets
+/// closer to its leader.
 const OBSTACLE_WAIT: Duration = Duration::from_secs(60);
 const OBSERVATION_INTERVAL: Duration = Duration::from_millis(300);
 const NOTE_INTERVAL: Duration = Duration::from_secs(5);
 /// A step that succeeds this often has no lasting effect, and ends the command.
 const STEP_REPETITION_COUNT_MAX: usize = 10;
+const NO_CHANGE: &str = "there is nothing to change";
 
 /// The result in JSON.
 #[derive(Default, Serialize)]
 pub(super) struct ApplyOutcome {
-    plan: Vec<String>,
+    #[serde(flatten)]
+    plan: Plan,
     done: Vec<String>,
+    /// Whether the machines match the description, and there are no problems.
     matches: bool,
+    /// The reasons why clients are not served, or backups do not succeed.
+    problems: Vec<String>,
+    warnings: Vec<String>,
 }
 
 pub(crate) fn run(args: &ClusterApplyArgs, format: OutputFormat) -> anyhow::Result<()> {
@@ -38,8 +49,9 @@ pub(crate) fn run(args: &ClusterApplyArgs, format: OutputFormat) -> anyhow::Resu
     if let Some(warning) = folder.inventory.voter_warning() {
         terminal_output::print_warning(warning);
     }
-    // The check of a new member's settings needs its certificate.
-    if !args.dry_run || folder.inventory.state.machines.iter().any(|it| it.needs_certificate) {
+    if args.dry_run {
+        folder.begin_dry_run()?;
+    } else {
         folder.save(MEMBER_CERT_DAYS_DEFAULT)?;
     }
 
@@ -52,12 +64,19 @@ pub(crate) fn run(args: &ClusterApplyArgs, format: OutputFormat) -> anyhow::Resu
     fleet.observe();
     fleet.ensure_newest_folder(args.overwrite)?;
     fleet.complete_inventory()?;
+    plan::check_new_certificate(&fleet)?;
 
     if args.dry_run {
         return show_dry_run(&fleet, format);
     }
+    let mut outcome = announce(&fleet, format);
+    outcome.plan.confirm(args.yes)?;
     fleet.save()?;
-    converge(&mut fleet, !args.only.is_empty(), format)
+    let result = carry_out(&mut fleet, !args.only.is_empty(), &mut outcome);
+    if result.is_ok() {
+        outcome.problems = health::await_problems(&mut fleet, !outcome.done.is_empty());
+    }
+    conclude(outcome, result, format)
 }
 
 /// Shows the plan, and takes steps until the cluster matches its description or none is safe. With
@@ -67,11 +86,27 @@ pub(super) fn converge(
     is_limited: bool,
     format: OutputFormat,
 ) -> anyhow::Result<()> {
-    let mut outcome = ApplyOutcome { plan: plan(fleet).0, ..ApplyOutcome::default() };
-    if format == OutputFormat::Text && !outcome.plan.is_empty() {
-        terminal_output::print_banner(&format!("plan:\n  {}\n", outcome.plan.join("\n  ")));
-    }
+    let mut outcome = announce(fleet, format);
+    let result = carry_out(fleet, is_limited, &mut outcome);
+    conclude(outcome, result, format)
+}
 
+/// Prints the warnings and the plan, and returns them.
+fn announce(fleet: &Fleet, format: OutputFormat) -> ApplyOutcome {
+    let warnings = plan::print_warnings(fleet);
+    let plan = Plan::of(fleet);
+    let text = plan.to_text();
+    if format == OutputFormat::Text && !text.is_empty() {
+        terminal_output::print_banner(&text);
+    }
+    ApplyOutcome { plan, warnings, ..ApplyOutcome::default() }
+}
+
+fn carry_out(
+    fleet: &mut Fleet,
+    is_limited: bool,
+    outcome: &mut ApplyOutcome,
+) -> anyhow::Result<()> {
     let mut result = take_steps(fleet, &mut outcome.done);
     if fleet.membership().is_some() {
         let stopped = steps::retire_former_machines(fleet, !outcome.done.is_empty())?;
@@ -95,9 +130,6 @@ pub(super) fn converge(
         result = Err(anyhow!("the cluster does not match its description"));
     }
     outcome.matches = result.is_ok() && outdated.is_empty();
-    if format == OutputFormat::Json {
-        terminal_output::print_json(&outcome);
-    }
     if let Err(error) = result {
         let error = format!("{error:#}");
         bail!("{error}\n{}", summarise_machines(fleet, &error));
@@ -106,7 +138,22 @@ pub(super) fn converge(
     let state = &mut fleet.folder.inventory.state;
     state.unfinished_restore = None;
     state.settled_id = state.highest_id();
-    fleet.save()?;
+    fleet.save()
+}
+
+/// Prints the outcome. Fails if the steps have failed, or a problem remains.
+fn conclude(
+    mut outcome: ApplyOutcome,
+    result: anyhow::Result<()>,
+    format: OutputFormat,
+) -> anyhow::Result<()> {
+    outcome.matches &= outcome.problems.is_empty();
+    if format == OutputFormat::Json {
+        terminal_output::print_json(&outcome);
+    }
+    result?;
+    let changes = if outcome.done.is_empty() { NO_CHANGE } else { "the changes are made" };
+    ensure_no_problems(changes, &outcome.problems)?;
 
     if format == OutputFormat::Text {
         terminal_output::print_result(match (outcome.matches, outcome.done.is_empty()) {
@@ -120,10 +167,20 @@ pub(super) fn converge(
     Ok(())
 }
 
+fn ensure_no_problems(changes: &str, problems: &[String]) -> anyhow::Result<()> {
+    ensure!(
+        problems.is_empty(),
+        "{changes}, but {}:\n  {}",
+        health::VERDICT,
+        problems.join("\n  ")
+    );
+    Ok(())
+}
+
 fn take_steps(fleet: &mut Fleet, done: &mut Vec<String>) -> anyhow::Result<()> {
     let mut deadline = Deadline::after(OBSTACLE_WAIT);
     let mut next_note = Deadline::after(NOTE_INTERVAL);
-    let mut last_progress = 0;
+    let mut furthest_progress = BTreeMap::new();
     let mut taken = Vec::new();
     loop {
         let obstacle = match fleet.observed().decide() {
@@ -160,7 +217,8 @@ fn take_steps(fleet: &mut Fleet, done: &mut Vec<String>) -> anyhow::Result<()> {
                             "continuing without {}",
                             fleet.machines[index].known.host
                         ));
-                        fleet.machines[index].give_up(error.root_cause().to_string());
+                        let remedy = remedy_for_failed_member(fleet, &fleet.machines[index]);
+                        fleet.machines[index].give_up(format!("{}\n{remedy}", error.root_cause()));
                         None
                     }
                 }
@@ -168,10 +226,13 @@ fn take_steps(fleet: &mut Fleet, done: &mut Vec<String>) -> anyhow::Result<()> {
         };
 
         if let Some(obstacle) = obstacle {
-            let reports = fleet.machines.iter().filter_map(|machine| machine.report.as_ref());
-            let progress: u64 = reports.map(|report| report.progress).sum();
-            if std::mem::replace(&mut last_progress, progress) != progress {
-                deadline = Deadline::after(OBSTACLE_WAIT);
+            for machine in &fleet.machines {
+                let progress = machine.report.as_ref().map_or(0, |report| report.progress);
+                let furthest = furthest_progress.entry(machine.known.id).or_insert(0);
+                if progress > *furthest {
+                    *furthest = progress;
+                    deadline = Deadline::after(OBSTACLE_WAIT);
+                }
             }
             ensure!(!deadline.has_passed(), obstacle);
             if next_note.has_passed() {
@@ -211,35 +272,37 @@ fn member_that_stays_down(fleet: &Fleet, step: RolloutStep) -> Option<usize> {
 
 /// Returns whether the cluster matches its description, apart from the records of revisions.
 pub(super) fn matches_description(fleet: &Fleet) -> bool {
-    let (plan, obstacle) = plan(fleet);
+    let plan = Plan::of(fleet);
     let is_current = fleet.machines.iter().all(FleetMachine::is_current);
-    plan.is_empty()
-        && obstacle.is_none()
+    plan.steps.is_empty()
+        && plan.obstacle.is_none()
         && is_current
         && fleet.folder.expiring_certificates().is_empty()
 }
 
-/// Returns the expected steps as text, and the obstacle that is expected after them.
-fn plan(fleet: &Fleet) -> (Vec<String>, Option<RolloutObstacle>) {
-    let (steps, obstacle) = fleet.observed().preview();
-    let visible = steps.into_iter().filter(|step| is_visible(fleet, *step));
-    (visible.map(|step| describe_step(fleet, step)).collect(), obstacle)
-}
-
 fn show_dry_run(fleet: &Fleet, format: OutputFormat) -> anyhow::Result<()> {
-    let (steps, obstacle) = plan(fleet);
+    let warnings = plan::print_warnings(fleet);
+    let mut plan = Plan::of(fleet);
     let renewals = fleet.folder.expiring_certificates().into_iter();
     let renewals = renewals.map(|id| format!("{}: renew its certificate", member_name(fleet, id)));
-    let plan: Vec<_> = renewals.chain(steps).collect();
-    let matches = matches_description(fleet);
-    let obstacle = obstacle.map(|obstacle| describe_obstacle(fleet, &obstacle));
-    let text = match (matches, plan.is_empty()) {
+    plan.steps.splice(..0, renewals);
+    let obstacle = plan.obstacle.as_ref().map(|obstacle| describe_obstacle(fleet, obstacle));
+
+    // The steps of a plan may be the remedy for the present problems.
+    let is_idle = matches_description(fleet);
+    let problems = if is_idle { health::problems(fleet) } else { Vec::new() };
+    let matches = is_idle && problems.is_empty();
+    let text = match (matches, plan.steps.is_empty()) {
         (true, _) => "nothing to do: the cluster matches its description".to_owned(),
         (false, true) => summarise_machines(fleet, obstacle.as_deref().unwrap_or_default()),
-        (false, false) => format!("plan:\n  {}\n\nnothing was changed", plan.join("\n  ")),
+        (false, false) => format!("{}\nnothing was changed", plan.to_text()),
     };
-    format.print(&ApplyOutcome { plan, done: Vec::new(), matches }, &text);
-    obstacle.map_or(Ok(()), |obstacle| bail!(obstacle))
+    let outcome = ApplyOutcome { plan, done: Vec::new(), matches, problems, warnings };
+    format.print(&outcome, &text);
+    obstacle.map_or_else(
+        || ensure_no_problems(NO_CHANGE, &outcome.problems),
+        |obstacle| bail!(obstacle),
+    )
 }
 
 /// Says which machines match the description, and why the others do not, unless `said` does.

@@ -40,7 +40,7 @@ impl Fleet {
         package: Option<&Path>,
         only: &[HostName],
     ) -> anyhow::Result<Self> {
-        let package = package.map(Package::open).transpose()?;
+        let package = package.map(|path| Package::open(path, folder.is_dry_run())).transpose()?;
         let state = &folder.inventory.state;
         let is_described =
             |host: &HostName| state.machines.iter().any(|machine| machine.host == *host);

@@ -4,6 +4,7 @@ use super::ssh;
 use crate::protocol::{
     CACHE_DIR, KEEPALIVE_INTERVAL, MachineRequest, MachineResponse, PROTOCOL_VERSION,
 };
+use alloy_primitives::{B256, hex};
 use anyhow::{Context, anyhow};
 use blockraft_host::network_names::HostName;
 use blockraft_terminal::terminal_output::{self, escape_for_terminal};
@@ -27,13 +28,19 @@ const LONG_SILENCE: Duration = Duration::from_secs(600);
 /// Runs the program of the unpacked package `$2`. Without one, it prefers the installed program.
 /// It begins with a line break, because a login script's text may lack one.
 const LAUNCH: &str = r#"echo; if [ -n "$2" ]; then set -- "$1/$2/usr/bin/blockraft"; else set -- /usr/bin/blockraft "$1"/*/usr/bin/blockraft; fi; for p; do "$p" cluster machine --help >/dev/null 2>&1 && exec "$p" cluster machine serve; done; echo '"NoProgram"'"#;
-/// Unpacks the package on standard input, whose hash is `$2`. Its folder appears only when whole.
-const UNPACK: &str = r#"set -e; umask 022; mkdir -p "$1"; t=$(mktemp -d "$1/.upload-XXXXXX"); trap 'rm -rf "$t"' EXIT; cat >"$t/blockraft.deb"; echo "$2  $t/blockraft.deb" | sha256sum --check --quiet >&2; dpkg-deb -x "$t/blockraft.deb" "$t"; chmod 755 "$t"; [ -e "$1/$2" ] || mv -T "$t" "$1/$2""#;
+/// Unpacks the package on standard input, whose hash is `$2`. Its folder `$3` appears only when
+/// whole.
+const UNPACK: &str = r#"set -e; umask 022; mkdir -p "$1"; t=$(mktemp -d "$1/.upload-XXXXXX"); trap 'rm -rf "$t"' EXIT; cat >"$t/blockraft.deb"; echo "$2  $t/blockraft.deb" | sha256sum --check --quiet >&2; dpkg-deb -x "$t/blockraft.deb" "$t"; chmod 755 "$t"; [ -e "$1/$3" ] || mv -T "$t" "$1/$3""#;
+/// Precedes [`LAUNCH`] in a dry run, and deletes the unpacked package `$2` when its program ends.
+const DELETE_AFTERWARDS: &str =
+    r#"c=$1; d=$1/$2; trap 'rm -rf "$d"; rmdir "$c" 2>/dev/null' EXIT; trap : HUP INT PIPE TERM"#;
 
 /// The Debian package on the operator's computer.
 pub(super) struct Package {
     path: PathBuf,
     hash: String,
+    /// The folder into which a dry run unpacks it. No other command uses that one.
+    temporary_name: Option<String>,
 }
 
 pub(super) struct Session {
@@ -62,17 +69,23 @@ pub(super) enum CallError {
 }
 
 impl Package {
-    pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
+    pub(super) fn open(path: &Path, is_dry_run: bool) -> anyhow::Result<Self> {
         let content = fs::read(path)
             .with_context(|| format!("cannot read the package {}", path.display()))?;
-        let hash = alloy_primitives::hex::encode(Sha256::digest(content));
-        Ok(Self { path: path.to_owned(), hash })
+        let hash = hex::encode(Sha256::digest(content));
+        let temporary_name =
+            is_dry_run.then(|| format!(".dry-run-{}", hex::encode(&B256::random()[..8])));
+        Ok(Self { path: path.to_owned(), hash, temporary_name })
     }
 }
 
 /// Prints a line of progress that concerns one machine.
 pub(super) fn say(host: &HostName, text: &str) {
     terminal_output::print_progress(&format!("{host}: {}", escape_for_terminal(text)));
+}
+
+fn temporary_launch() -> String {
+    format!("{DELETE_AFTERWARDS}; ({LAUNCH})")
 }
 
 impl Session {
@@ -84,7 +97,7 @@ impl Session {
         installs: bool,
     ) -> Result<Self, Disconnection> {
         let hash = package.filter(|_| installs).map_or("", |package| &package.hash);
-        if let Some(session) = Self::launch(host, hash)? {
+        if let Some(session) = Self::launch(host, LAUNCH, hash)? {
             return Ok(session);
         }
         let Some(package) = package else {
@@ -94,13 +107,17 @@ impl Session {
         };
 
         say(host, "uploading the package");
-        let unpack = ssh::command(host, UNPACK, &[CACHE_DIR, &package.hash]);
+        let (name, script) = match &package.temporary_name {
+            Some(name) => (name, temporary_launch()),
+            None => (&package.hash, LAUNCH.to_owned()),
+        };
+        let unpack = ssh::command(host, UNPACK, &[CACHE_DIR, &package.hash, name]);
         let feed =
             |input: &mut dyn Write| io::copy(&mut File::open(&package.path)?, input).map(drop);
         ssh::upload(unpack, feed).map_err(|error| {
             Disconnection::Unusable(format!("cannot unpack the package: {error:#}"))
         })?;
-        Self::launch(host, &package.hash)?.ok_or_else(|| {
+        Self::launch(host, &script, name)?.ok_or_else(|| {
             Disconnection::Unusable(format!(
                 "the package's program does not run in {CACHE_DIR}: it is for another processor, \
                  or not of this program's release, or that directory is mounted noexec"
@@ -127,8 +144,12 @@ impl Session {
     }
 
     /// Returns `None` if the machine has no suitable program.
-    fn launch(host: &HostName, package_hash: &str) -> Result<Option<Self>, Disconnection> {
-        let session = Self::spawn(host, package_hash);
+    fn launch(
+        host: &HostName,
+        script: &str,
+        package_dir: &str,
+    ) -> Result<Option<Self>, Disconnection> {
+        let session = Self::spawn(host, script, package_dir);
         let session =
             session.map_err(|error| Disconnection::Unusable(format!("cannot run ssh: {error}")))?;
         match session.receive(SHORT_SILENCE) {
@@ -142,8 +163,8 @@ impl Session {
         }
     }
 
-    fn spawn(host: &HostName, package_hash: &str) -> io::Result<Self> {
-        let mut command = ssh::command(host, LAUNCH, &[CACHE_DIR, package_hash]);
+    fn spawn(host: &HostName, script: &str, package_dir: &str) -> io::Result<Self> {
+        let mut command = ssh::command(host, script, &[CACHE_DIR, package_dir]);
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         let mut stdin = child.stdin.take().expect("it is piped");
@@ -222,6 +243,20 @@ impl From<CallError> for anyhow::Error {
 mod tests {
     use super::*;
     use std::process::Command;
+
+    #[test]
+    fn dry_run_leaves_no_package_on_the_machine() {
+        let root = tempfile::tempdir().unwrap();
+        let cache = root.path().join("cache");
+        let programs = cache.join(".dry-run-1/usr/bin");
+        fs::create_dir_all(&programs).unwrap();
+        std::os::unix::fs::symlink("/bin/echo", programs.join("blockraft")).unwrap();
+
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &temporary_launch(), "sh"]).arg(&cache).arg(".dry-run-1");
+        assert_eq!(shell.output().unwrap().stdout, b"\ncluster machine serve\n");
+        assert!(!cache.exists());
+    }
 
     #[test]
     fn first_response_has_its_own_line_after_a_login_script() {

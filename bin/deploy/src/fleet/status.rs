@@ -2,18 +2,17 @@
 
 use super::{
     apply::matches_description,
+    backup_health::BackupHealth,
+    health,
     machines::{Fleet, FleetMachine},
-    wording::{describe_obstacle, describe_problem},
+    plan,
+    wording::{describe_obstacle, describe_problem, remedy_for_failed_member},
 };
 use crate::cluster_folder::ClusterFolder;
-use blockraft_node::unix_now_seconds;
 use blockraft_options::ClusterFolderArgs;
 use blockraft_primitives::NodeId;
 use blockraft_rollout::{MachineRole, ObservedMembership, RolloutDecision, RolloutObstacle};
-use blockraft_terminal::{
-    progress_bar::format_duration,
-    terminal_output::{OutputFormat, escape_for_terminal, shell_quote},
-};
+use blockraft_terminal::terminal_output::{OutputFormat, escape_for_terminal, shell_quote};
 use serde::Serialize;
 use std::process::ExitCode;
 
@@ -43,11 +42,13 @@ pub(crate) fn run(args: &ClusterFolderArgs, format: OutputFormat) -> anyhow::Res
     let membership = fleet.membership().map(|(_, membership)| membership.clone());
     let rows: Vec<_> =
         fleet.machines.iter().map(|machine| row(machine, membership.as_ref())).collect();
-    let (backup_age_seconds, backup) = describe_backups(&fleet);
+    let warnings = plan::print_warnings(&fleet);
+    let backups = BackupHealth::of(&fleet);
     let dir = shell_quote(&args.dir);
     let verdict = match (fleet.ensure_newest_folder(false), fleet.observed().decide()) {
         (Err(error), _) => Some(error.to_string()),
         _ if matches_description(&fleet) => None,
+        _ if let Some(advice) = describe_failed_member(&fleet) => Some(advice),
         (_, RolloutDecision::Done) if rows.iter().all(|row| row.current) => Some(format!(
             "certificates are near their end: run `blockraft cluster apply --dir {dir}`"
         )),
@@ -65,15 +66,29 @@ pub(crate) fn run(args: &ClusterFolderArgs, format: OutputFormat) -> anyhow::Res
         }
     };
 
+    let problems = health::problems(&fleet);
+    let matches = verdict.is_none() && problems.is_empty();
+
     let json = serde_json::json!({
-        "matches": verdict.is_none(),
+        "matches": matches,
         "leader": membership.map(|membership| membership.leader),
-        "backupAgeSeconds": backup_age_seconds,
+        "backupAgeSeconds": backups.age_seconds,
+        "backupError": backups.error,
+        "problems": problems,
+        "warnings": warnings,
         "machines": rows,
     });
-    let conclusion = verdict.as_deref().unwrap_or("the cluster matches its description");
-    format.print(&json, &format!("{}\n{backup}\n{conclusion}", format_table(&rows)));
-    Ok(if verdict.is_none() { ExitCode::SUCCESS } else { ExitCode::from(NOT_READY_EXIT_CODE) })
+    let conclusion = match (verdict, matches) {
+        (Some(verdict), _) => verdict,
+        (None, true) => "the cluster matches its description".to_owned(),
+        (None, false) => {
+            let lines: Vec<_> = problems.iter().map(|line| escape_for_terminal(line)).collect();
+            format!("{}:\n  {}", health::VERDICT, lines.join("\n  "))
+        }
+    };
+    let backups = escape_for_terminal(&backups.summary());
+    format.print(&json, &format!("{}\n{backups}\n{conclusion}", format_table(&rows)));
+    Ok(if matches { ExitCode::SUCCESS } else { ExitCode::from(NOT_READY_EXIT_CODE) })
 }
 
 fn row(machine: &FleetMachine, membership: Option<&ObservedMembership>) -> MachineRow {
@@ -99,7 +114,8 @@ fn row(machine: &FleetMachine, membership: Option<&ObservedMembership>) -> Machi
             text.split('/').find(|part| part.starts_with('v')).unwrap_or(text).to_owned()
         }),
         block: report.and_then(|report| report.block),
-        ready: report.is_some_and(|report| report.state.is_serving),
+        ready: report
+            .is_some_and(|report| report.state.is_serving && report.client_problem.is_none()),
         current: machine.is_current(),
         problem: describe_problem(machine),
     }
@@ -133,24 +149,16 @@ fn format_table(rows: &[MachineRow]) -> String {
     text
 }
 
-/// Returns the age of the newest backup, and a line about the backups.
-fn describe_backups(fleet: &Fleet) -> (Option<u64>, String) {
-    let statuses =
-        fleet.machines.iter().filter_map(|machine| machine.report.as_ref()?.backup.as_ref());
-    let newest = statuses.clone().filter_map(|status| status.newest_saved_at).max();
-    let age = newest.map(|saved_at| unix_now_seconds().saturating_sub(saved_at));
-
-    let mut text = match age {
-        Some(age) => format!("the newest backup is {} old", format_duration(age as f64)),
-        None if fleet.folder.inventory.description.backup.is_some()
-            || statuses.clone().next().is_some() =>
-        {
-            "there is no backup yet".to_owned()
-        }
-        None => "there is no backup: schedule them under [backup] in cluster.toml".to_owned(),
-    };
-    if let Some(error) = statuses.filter_map(|status| status.error.as_ref()).next() {
-        text += &format!("; the last attempt has failed: {}", escape_for_terminal(error));
-    }
-    (age, text)
+/// Returns the advice for a member that exits with the settings that it should have. `apply` would
+/// only start it once more.
+fn describe_failed_member(fleet: &Fleet) -> Option<String> {
+    let machine = fleet.machines.iter().find(|machine| {
+        let report = machine.report.as_ref().filter(|_| machine.role.is_described());
+        report.is_some_and(|report| report.has_failed && report.changed_files.is_empty())
+    })?;
+    Some(format!(
+        "the member of {} exits with an error: see journalctl -u blockraft there. {}",
+        machine.known.host,
+        remedy_for_failed_member(fleet, machine)
+    ))
 }

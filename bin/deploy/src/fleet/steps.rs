@@ -1,35 +1,32 @@
 //! Carries out one step of the planner.
 
 use super::{
+    backup_download::download_backup,
     machines::{Fleet, in_parallel},
     session::say,
     ssh,
 };
 use crate::{
+    bucket_access::BucketAccess,
     bundle::{INSTALLED_MACHINE_FILE, RAFT_PORT, RPC_PORT},
     cluster_folder::{ClusterFolder, DescribedRole, KnownMachine, PendingRestore},
     protocol::{BackupSource, MachineRequest, UPLOADED_GENESIS},
-    variables::Variables,
 };
 use anyhow::Context;
 use blockraft_node::{membership::MembershipCommand, unix_now_seconds};
 use blockraft_options::BucketUrl;
 use blockraft_rollout::RolloutStep;
-use blockraft_storage::{
-    AtomicFileWriter, create_dirs_durably, state_transfer::backup::BackupReader,
-};
-use blockraft_terminal::{progress_bar::copy_progress_printer, terminal_output};
+use blockraft_storage::create_dirs_durably;
+use blockraft_terminal::terminal_output;
 use std::{
     env,
     io::{self, Write},
-    path::Path,
 };
 
 /// A former machine may be gone for good, and must not hold up every later command.
 const FORMER_CONNECT_SECONDS: u32 = 2;
 
 const UPLOAD: &str = r#"umask 022 && mkdir -p "${1%/*}" && cat >"$1""#;
-const SAVE_BACKUP: &str = r#"echo "$1"; exec blockraft snapshot save - --datadir "$2""#;
 /// Stops the services `$4..`, and deletes the secrets beside the file `$1`, if that shows that the
 /// machine is still the former one.
 const RETIRE: &str = r#"grep -qsxF "MACHINE_CLUSTER=$2" "$1" && grep -qxF "MACHINE_ROLE=$3" "$1" || exit 0; cd "${1%/*}" && shift 3 && systemctl disable --quiet --now "$@" && rm -f node.key https.pem.key backup.env"#;
@@ -148,16 +145,14 @@ pub(super) fn backup_source(
 ) -> anyhow::Result<BackupSource> {
     let bucket_of = |url: &str| url.parse::<BucketUrl>().ok().map(|url| url.bucket);
     let Some(bucket) = bucket_of(location) else {
-        return Ok(BackupSource { location: location.to_owned(), credentials: Variables::new() });
+        return Ok(BackupSource { location: location.to_owned(), access: BucketAccess::default() });
     };
 
-    let variables =
-        env::vars_os().filter_map(|(name, it)| name.into_string().ok().zip(it.into_string().ok()));
-    let own: Variables = variables.filter(|(name, _)| name.starts_with("AWS_")).collect();
     let scheduled = folder.inventory.description.backup.as_ref().and_then(|it| bucket_of(&it.url));
-    let prefers_own = own.contains_key("AWS_ACCESS_KEY_ID") && scheduled != Some(bucket);
-    let credentials = folder.bucket_credentials()?.filter(|_| !prefers_own).unwrap_or(own);
-    Ok(BackupSource { location: location.to_owned(), credentials })
+    let prefers_own = env::var_os("AWS_ACCESS_KEY_ID").is_some() && scheduled != Some(bucket);
+    let described = folder.bucket_access()?.filter(|_| !prefers_own);
+    let access = described.map_or_else(BucketAccess::from_environment, Ok)?;
+    Ok(BackupSource { location: location.to_owned(), access })
 }
 
 fn membership_request(fleet: &Fleet, command: MembershipCommand) -> (usize, MachineRequest) {
@@ -173,27 +168,13 @@ fn save_backup(fleet: &mut Fleet, index: usize) -> anyhow::Result<()> {
 
     let save = || {
         create_dirs_durably(&dir)?;
-        let mut file = AtomicFileWriter::create_with_mode(&path, 0o600)?;
-        let datadir = machine.bundle.datadir();
-        let arguments = [ssh::OUTPUT_MARK, &datadir.to_string_lossy()];
-        let command = ssh::command(host, SAVE_BACKUP, &arguments);
-        ssh::download(command, &mut file, &|line| say(host, line))?;
-        file.flush()?;
-        verify_backup(file.temporary_path()).context("it has arrived damaged")?;
-        anyhow::Ok(file.publish()?)
+        download_backup(host, &machine.bundle.datadir().to_string_lossy(), &path)
     };
     save().with_context(|| {
         format!("{host}: cannot save a backup (--no-backup upgrades without one)")
     })?;
     say(host, &format!("the backup is {}", path.display()));
     fleet.is_backup_settled = true;
-    Ok(())
-}
-
-fn verify_backup(path: &Path) -> anyhow::Result<()> {
-    let backup = BackupReader::open(path)?;
-    let genesis = backup.genesis().cloned();
-    backup.verify(genesis.as_ref(), &mut copy_progress_printer("verified"))?;
     Ok(())
 }
 

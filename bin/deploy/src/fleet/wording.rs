@@ -4,7 +4,7 @@ use super::{
     machines::{Fleet, FleetMachine},
     session::Disconnection,
 };
-use crate::bundle::FIREWALL_FILE;
+use crate::{bundle::FIREWALL_FILE, protocol::MachineReport};
 use blockraft_primitives::NodeId;
 use blockraft_rollout::{ChainOrigin, MachineData, MachineRole, RolloutObstacle, RolloutStep};
 use blockraft_terminal::terminal_output::shell_quote;
@@ -31,7 +31,70 @@ pub(super) fn describe_step(fleet: &Fleet, step: RolloutStep) -> String {
         RolloutStep::Promote(index) => (index, "let it vote".to_owned()),
         RolloutStep::RemoveMember(index) => (index, "remove it from the members".to_owned()),
     };
-    format!("{}: {action}", fleet.machines[index].known.host)
+    format!("{}: {action}", machine_name(fleet, &fleet.machines[index]))
+}
+
+/// Returns each item that `items_of` finds in the reports, with the machines that have it.
+pub(super) fn group_by_machine<T: PartialEq>(
+    fleet: &Fleet,
+    items_of: impl Fn(&MachineReport) -> Vec<T>,
+) -> Vec<(Vec<String>, T)> {
+    let mut groups: Vec<(Vec<String>, T)> = Vec::new();
+    for machine in fleet.machines.iter().filter(|machine| machine.role.is_described()) {
+        let host = machine.known.host.to_string();
+        for item in machine.report.iter().flat_map(&items_of) {
+            match groups.iter_mut().find(|(_, known)| *known == item) {
+                Some((hosts, _)) => hosts.push(host.clone()),
+                None => groups.push((vec![host.clone()], item)),
+            }
+        }
+    }
+    groups
+}
+
+/// Returns each line that `lines_of` finds in the reports, after the machines that have it.
+pub(super) fn lines_by_machine(
+    fleet: &Fleet,
+    lines_of: impl Fn(&MachineReport) -> Vec<String>,
+) -> Vec<String> {
+    let groups = group_by_machine(fleet, lines_of).into_iter();
+    groups.map(|(hosts, line)| format!("{}: {line}", hosts.join(", "))).collect()
+}
+
+/// Returns the remedy for a member that exits whenever it starts.
+pub(super) fn remedy_for_failed_member(fleet: &Fleet, machine: &FleetMachine) -> String {
+    let dir = shell_quote(fleet.folder.path());
+    let Some(id) = machine.known.id.filter(|_| fleet.membership().is_some()) else {
+        return format!(
+            "If its log names damaged data, and no majority is left, run `blockraft cluster restore \
+             --dir {dir}`, with a backup if no member has the chain"
+        );
+    };
+
+    let host = &machine.known.host;
+    let argument = if machine.known.is_dialled_by_name {
+        host.to_string()
+    } else {
+        let addresses: Vec<_> = machine.known.addresses.iter().map(ToString::to_string).collect();
+        format!("{host}={}", addresses.join(","))
+    };
+    format!(
+        "If its log names damaged data, replace the member on its own machine with `blockraft \
+         cluster add --dir {dir} --replace {id} {argument}`, and then apply that"
+    )
+}
+
+/// Returns a machine's name. A leaving member gets its id too if its successor has that name.
+fn machine_name(fleet: &Fleet, machine: &FleetMachine) -> String {
+    let host = &machine.known.host;
+    match machine.role {
+        MachineRole::Leaving(id)
+            if fleet.folder.inventory.description.machines.contains_key(host) =>
+        {
+            format!("the former member {id} of {host}")
+        }
+        _ => host.to_string(),
+    }
 }
 
 /// Returns whether a step is worth a line: it changes more than the records of the folder.
@@ -135,6 +198,9 @@ pub(super) fn describe_problem(machine: &FleetMachine) -> Option<String> {
     if !report.unready_reasons.is_empty() {
         let state = if report.state.is_catching_up { "catching up" } else { "not ready" };
         return Some(format!("{state}: {}", report.unready_reasons.join("; ")));
+    }
+    if report.client_problem.is_some() {
+        return report.client_problem.clone();
     }
     if report.state.is_held_back && report.state.needs_install {
         return Some("its release cannot run this folder: upgrade it with --package".to_owned());

@@ -1,20 +1,21 @@
 //! `blockraft cluster machine serve`: carries out the requests of one `cluster apply`. It ends with
-//! its input, but finishes the step that it has begun.
+//! its input. A step that it has begun continues up to its next long wait.
 
 use super::{
     data,
     inspection::{self, Inspection},
     install,
     member::LocalMember,
-    package,
+    operator, package,
     services::remove_if_exists,
+    settings_check::BucketCheck,
     system,
 };
 use crate::{
     bundle::{CONFIG_DIR, GENESIS_FILE, IDENTITY_FILE, MachineBundle, installed_datadir},
     protocol::{
-        BackupSource, KEEPALIVE_INTERVAL, MachineReport, MachineRequest, MachineResponse,
-        PROTOCOL_VERSION, UPLOADED_BACKUP_DIR, UPLOADED_GENESIS,
+        BackupSource, MachineReport, MachineRequest, MachineResponse, PROTOCOL_VERSION,
+        UPLOADED_BACKUP_DIR, UPLOADED_GENESIS,
     },
 };
 use alloy_primitives::B256;
@@ -24,17 +25,12 @@ use blockraft_terminal::terminal_output;
 use serde_json::Value;
 use std::{
     fs::File,
-    io,
     path::{Path, PathBuf},
-    sync::mpsc,
-    thread,
     time::Duration,
 };
 
 /// How long a command waits for another, which may only be finishing its last step.
 const LOCK_WAIT: Duration = Duration::from_secs(300);
-/// The number of missed keepalives after which the operator counts as gone, and the lock is freed.
-const MISSED_KEEPALIVE_COUNT_MAX: u32 = 6;
 
 struct Agent {
     member: LocalMember,
@@ -53,19 +49,14 @@ pub(super) fn serve() -> anyhow::Result<()> {
 
     let mut agent =
         Agent { member: LocalMember::new()?, lock: None, genesis_hash: None, checked: None };
-    let (sender, lines) = mpsc::sync_channel(1);
-    thread::Builder::new().spawn(move || {
-        io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
-    })?;
+    let requests = operator::requests()?;
 
     respond(&MachineResponse::Hello(PROTOCOL_VERSION));
-    while let Ok(line) = lines.recv_timeout(MISSED_KEEPALIVE_COUNT_MAX * KEEPALIVE_INTERVAL) {
-        if !line.is_empty() {
-            respond(&match agent.handle(serde_json::from_str(&line)?) {
-                Ok(result) => MachineResponse::Done(result),
-                Err(error) => MachineResponse::Failed(format!("{error:#}")),
-            });
-        }
+    for line in requests {
+        respond(&match agent.handle(serde_json::from_str(&line)?) {
+            Ok(result) => MachineResponse::Done(result),
+            Err(error) => MachineResponse::Failed(format!("{error:#}")),
+        });
     }
     Ok(())
 }
@@ -145,7 +136,9 @@ impl Agent {
             if self.genesis_hash.is_none() {
                 self.genesis_hash = inspection::installed_genesis_hash()?;
             }
-            if let Err(error) = inspection.check(self.genesis_hash) {
+            // Only a command that changes the machines takes their locks.
+            let bucket = if self.lock.is_some() { BucketCheck::Write } else { BucketCheck::Read };
+            if let Err(error) = inspection.check(self.genesis_hash, bucket) {
                 state.refuses = true;
                 report.refusal = Some(format!("{error:#}"));
             } else if !state.lacks_package {

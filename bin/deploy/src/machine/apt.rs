@@ -1,6 +1,9 @@
 //! Runs apt, which a machine's automatic updates may be using.
 
-use super::system::{self, POLL_INTERVAL, Say};
+use super::{
+    operator,
+    system::{self, POLL_INTERVAL, Say},
+};
 use crate::deadline::Deadline;
 use anyhow::Context;
 use std::{mem, process::Command, thread, time::Duration};
@@ -36,6 +39,7 @@ fn run_when_unlocked(apt: &mut Command, wait: Duration, say: Say<'_>) -> anyhow:
         if deadline.has_passed() || !error.to_string().contains("Could not get lock") {
             return Err(error).context("apt has failed");
         }
+        operator::ensure_present()?;
         if !mem::replace(&mut is_reported, true) {
             say("waiting for another program, which is using apt");
         }

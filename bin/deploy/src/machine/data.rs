@@ -111,7 +111,8 @@ pub(super) fn verify_backup(
     say: Say<'_>,
 ) -> anyhow::Result<Value> {
     let mut verify = own_command(&["snapshot", "verify"])?;
-    verify.arg("--genesis").arg(genesis).args(["--", &backup.location]).envs(&backup.credentials);
+    verify.arg("--genesis").arg(genesis).args(["--", &backup.location]);
+    let _authority = backup.access.lend_to(&mut verify)?;
     json_of(&mut verify, say)
 }
 
@@ -125,7 +126,8 @@ pub(super) fn restore_backup(
     let mut restore =
         own_command(&["snapshot", "restore", "--member", member, "--cluster-name", cluster_name])?;
     restore.arg("--genesis").arg(genesis).arg("--datadir").arg(installed_datadir());
-    let restored = json_of(restore.args(["--", &backup.location]).envs(&backup.credentials), say)?;
+    let _authority = backup.access.lend_to(&mut restore)?;
+    let restored = json_of(restore.args(["--", &backup.location]), say)?;
 
     let keys = restored["keys"].as_array().into_iter().flatten();
     let keys = keys.filter_map(Value::as_str).collect::<Vec<_>>().join(", ");

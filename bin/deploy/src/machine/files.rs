@@ -6,8 +6,8 @@ use super::{
     system::{self, SERVICE_USER},
 };
 use crate::bundle::{
-    BACKUP_FILE, CONFIG_DIR, FIREWALL_FILE, FORWARDER_FILE, HAPROXY_FILE, HTTPS_KEY_FILE,
-    IDENTITY_FILE, MachineBundle, NODE_FILE, OPTIONAL_FILES,
+    BACKUP_FILE, BUCKET_AUTHORITY_FILE, CONFIG_DIR, FIREWALL_FILE, FORWARDER_FILE, HAPROXY_FILE,
+    HTTPS_KEY_FILE, IDENTITY_FILE, MachineBundle, NODE_FILE, OPTIONAL_FILES,
 };
 use anyhow::{Context, bail};
 use blockraft_input::decode_text;
@@ -72,6 +72,7 @@ pub(super) fn managed_files(bundle: &MachineBundle) -> anyhow::Result<Vec<Manage
             HAPROXY_FILE => (FileAccess::Group("haproxy"), Some(Service::Balancer)),
             // systemd reads it, and gives the variables only to the member.
             BACKUP_FILE => (FileAccess::Root, Some(Service::Member)),
+            BUCKET_AUTHORITY_FILE => (FileAccess::Public, Some(Service::Member)),
             _ if !is_member && name.starts_with("https.") => {
                 (FileAccess::Root, Some(Service::Balancer))
             }

@@ -3,25 +3,26 @@
 use super::{
     data,
     files::{self, FileState, ManagedFile},
-    member::{self, LocalMember},
-    network, package,
+    https,
+    member::LocalMember,
+    network, package, review,
     services::{RECORDS_DIR, Service},
-    settings_check, system,
+    settings_check::{self, BucketCheck},
+    system,
 };
 use crate::{
     bundle::{
-        BACKUP_FILE, BALANCER_ROLE, CONFIG_DIR, FIREWALL_FILE, GENESIS_FILE, IDENTITY_FILE,
-        INSTALLED_MACHINE_FILE, MachineBundle, MachineIdentity, NODE_FILE, configured_datadir,
-        installed_datadir,
+        BACKUP_FILE, BALANCER_ROLE, BUCKET_AUTHORITY_FILE, CONFIG_DIR, FIREWALL_FILE, GENESIS_FILE,
+        IDENTITY_FILE, INSTALLED_MACHINE_FILE, MachineBundle, MachineIdentity, NODE_FILE,
+        configured_backup_url, configured_datadir, installed_datadir,
     },
     cluster_folder::hash_stream,
     protocol::MachineReport,
 };
 use alloy_primitives::B256;
 use anyhow::{Context, bail, ensure};
-use blockraft_api::ClusterStatus;
-use blockraft_host::text_file::parse_toml;
-use blockraft_options::SYSTEM_SERVICE_DATADIR;
+use blockraft_api::{ClusterStatus, WriteStopCause};
+use blockraft_options::{SYSTEM_SERVICE_DATADIR, config_file::parse_config};
 use blockraft_rollout::{FolderRevision, MachineData, ObservedState};
 use std::{
     fs::File,
@@ -131,7 +132,11 @@ impl<'a> Inspection<'a> {
     }
 
     /// Fails if the machine would not work with its folder.
-    pub(super) fn check(&self, installed_genesis: Option<B256>) -> anyhow::Result<()> {
+    pub(super) fn check(
+        &self,
+        installed_genesis: Option<B256>,
+        bucket: BucketCheck,
+    ) -> anyhow::Result<()> {
         for file in &self.files {
             file.ensure_no_conflict()?;
         }
@@ -154,10 +159,12 @@ impl<'a> Inspection<'a> {
         if self.upgrades {
             package::ensure_no_downgrade()?;
         }
+        https::check_new_certificate(self)?;
         if self.missing_packages.is_empty() {
             settings_check::check_files(&self.files)?;
-            if let Some(url) = self.new_bucket()? {
-                settings_check::check_bucket(&url, self.bundle)?;
+            if let Some(url) = self.changed_bucket()? {
+                let datadir = self.is_member_ready().then(installed_datadir);
+                settings_check::check_bucket(&url, self.bundle, bucket, datadir.as_deref())?;
             }
         }
         Ok(())
@@ -235,7 +242,8 @@ impl<'a> Inspection<'a> {
         let changes_firewall =
             self.file(FIREWALL_FILE).state == FileState::Outdated || !is_firewall_loaded();
         let has_firewall = !changes_firewall && revision == Some(self.identity.revision());
-        let progress = self.status.as_ref().and_then(member::catch_up_progress);
+        let progress =
+            self.status.as_ref().and_then(|status| self.member.catch_up_progress(status));
 
         let state = ObservedState {
             refuses: false,
@@ -267,6 +275,9 @@ impl<'a> Inspection<'a> {
             log_end: None,
         };
         let node = self.status.as_ref().and_then(|_| self.member.node_status());
+        let client_problem = state.is_serving.then(|| self.client_problem()).flatten();
+        let has_failed =
+            data == MachineData::Own && !state.is_running && Service::Member.has_failed();
         Ok(MachineReport {
             state,
             refusal: None,
@@ -284,6 +295,9 @@ impl<'a> Inspection<'a> {
             version: node.as_ref().map(|node| node.client_version.clone()),
             block: node.as_ref().map(|node| node.block_number),
             backup: data::backup_status(),
+            client_problem,
+            has_failed,
+            review: Some(review::review(self)?),
         })
     }
 
@@ -313,17 +327,34 @@ impl<'a> Inspection<'a> {
         self.status.as_ref().is_some_and(|status| status.members.is_empty())
     }
 
-    /// Returns the URL for backups, if a founder or a ready member gets it or its credentials for
-    /// the first time. A bucket that is down must not hold up a replacement or a repair.
-    fn new_bucket(&self) -> anyhow::Result<Option<String>> {
-        let url_in =
-            |config: &str| Some(parse_toml(config).ok()?.get("backup-url")?.as_str()?.to_owned());
-        let Some(url) = url_in(self.bundle.text(NODE_FILE)) else { return Ok(None) };
-        let installed = files::read_if_exists(&self.file(NODE_FILE).target)?.unwrap_or_default();
-        let is_new = url_in(&String::from_utf8_lossy(&installed)).as_ref() != Some(&url)
-            || self.file(BACKUP_FILE).state == FileState::Outdated;
+    /// Returns the URL for backups, if a founder or a ready member gets other settings for them. A
+    /// broken bucket must not hold up any other change, a replacement or a repair.
+    fn changed_bucket(&self) -> anyhow::Result<Option<String>> {
+        let Some(options) = self.files.iter().find(|file| file.name == NODE_FILE) else {
+            return Ok(None);
+        };
+        let wanted = options.effective_text()?.unwrap_or_default();
+        let Some(url) = configured_backup_url(&wanted) else { return Ok(None) };
+        let schedule_in = |config: &str| {
+            let schedule = parse_config(config).unwrap_or_default().backup;
+            (schedule.interval(), schedule.keep_count(), schedule.backup_url)
+        };
+        let installed = files::read_if_exists(&options.target)?.unwrap_or_default();
+        let is_changed = schedule_in(&String::from_utf8_lossy(&installed)) != schedule_in(&wanted)
+            || [BACKUP_FILE, BUCKET_AUTHORITY_FILE]
+                .into_iter()
+                .any(|name| self.file(name).state == FileState::Outdated);
         let is_founder = self.identity.get("BLOCKRAFT_BOOTSTRAP") == "true";
-        Ok((is_new && (is_founder || self.is_member_ready())).then_some(url))
+        Ok((is_changed && (is_founder || self.is_member_ready())).then_some(url))
+    }
+
+    /// Returns the reason why clients fail at a machine whose services are ready.
+    fn client_problem(&self) -> Option<String> {
+        let stop = self.status.as_ref().and_then(|status| status.write_stop.as_ref());
+        match stop.filter(|stop| stop.cause != WriteStopCause::ReadOnly) {
+            Some(stop) => Some(format!("transactions are refused: {}", stop.reason)),
+            None => https::served_certificate_problem(self),
+        }
     }
 
     fn ensure_working_peers_stay_admitted(&self) -> anyhow::Result<()> {

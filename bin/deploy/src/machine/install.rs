@@ -4,7 +4,7 @@ use super::{
     apt,
     files::{self, FileState},
     inspection::{Inspection, previous_files_dir, revision_record},
-    member::catch_up_progress,
+    operator::{self, OperatorGone},
     package, plain_http,
     services::{RECORDS_DIR, Service, remove_if_exists},
     system::{self, POLL_INTERVAL, Say},
@@ -24,7 +24,8 @@ use std::{
     time::Duration,
 };
 
-/// The time in which a service must be ready again. It restarts while a member catches up.
+/// The time in which a service must be ready again. It begins again whenever a member gets closer
+/// to its leader.
 const READY_WAIT: Duration = Duration::from_secs(120);
 const BALANCER_WAIT: Duration = Duration::from_secs(20);
 const NOTE_INTERVAL: Duration = Duration::from_secs(10);
@@ -54,7 +55,8 @@ pub(super) fn install(
     save_previous(inspection)?;
     let installed = replace_files(inspection, say).and_then(|()| start_services(inspection, say));
     let Err(error) = installed else { return forget_previous(inspection) };
-    if !previous_files_dir().exists() {
+    // After an interruption, the notes make the next command wait for the services, or go back.
+    if !previous_files_dir().exists() || error.is::<OperatorGone>() {
         return Err(error);
     }
     // A balancer that did not serve before, as after its forwarders got HTTPS, has no way back.
@@ -158,6 +160,7 @@ fn replace_files(inspection: &Inspection<'_>, say: Say<'_>) -> anyhow::Result<()
 }
 
 fn start_services(inspection: &Inspection<'_>, say: Say<'_>) -> anyhow::Result<()> {
+    inspection.member.forget_catch_up();
     for (service, _) in &inspection.services {
         let pid = service.start(say)?;
         if *service == Service::Balancer || awaited_mark(*service).exists() {
@@ -184,9 +187,12 @@ fn wait_until_ready(
             return Ok(());
         }
         service.ensure_alive(pid)?;
+        operator::ensure_present()?;
 
-        let progress = inspection.member.status().as_ref().and_then(catch_up_progress);
-        if progress.is_some() && std::mem::replace(&mut last_progress, progress) != progress {
+        let progress =
+            inspection.member.status().and_then(|it| inspection.member.catch_up_progress(&it));
+        if progress > last_progress {
+            last_progress = progress;
             deadline = Deadline::after(wait);
         }
         let unit = service.unit();

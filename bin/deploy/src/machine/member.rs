@@ -1,27 +1,37 @@
 //! Asks the member and the forwarder that run on this machine.
 
-use super::system::POLL_INTERVAL;
+use super::{
+    catch_up::{CatchUpDistances, CatchUpProgress},
+    system::POLL_INTERVAL,
+};
 use crate::{
     bundle::{RPC_PORT, installed_datadir},
     deadline::Deadline,
+    https_certificate::CertificateChain,
 };
+use alloy_primitives::U64;
 use anyhow::{Context, bail};
 use blockraft_api::{ClusterStatus, NodeStatus};
 use blockraft_host::{
-    rpc_client::RpcEndpoint,
+    rpc_client::{RpcEndpoint, fetch_server_certificates},
     runtimes::{Runtime, create_standalone_runtime},
 };
 use blockraft_node::{
     membership::MembershipCommand,
-    operator_api::{change_members, query_node_status},
+    operator_api::{change_members, query_node_status, send_key_command, send_settings_command},
+    settings::ClusterSettingsCommand,
 };
 use blockraft_options::CLUSTER_PORT_DEFAULT;
-use blockraft_primitives::NodeId;
+use blockraft_primitives::{AccessGroups, NodeId, SettingsChange};
 use blockraft_rollout::{ObservedMember, ObservedMembership};
 use blockraft_rpc_transport::protocol::FORWARDER_STATUS_PATH;
-use jsonrpsee::{core::client::ClientT, rpc_params};
+use jsonrpsee::{
+    core::{client::ClientT, params::ArrayParams},
+    rpc_params,
+};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
-use std::{thread, time::Duration};
+use std::{cell::RefCell, net::Ipv4Addr, thread, time::Duration};
 use tokio::time::timeout;
 
 /// A member that takes longer to respond counts as not ready.
@@ -32,11 +42,12 @@ const COMMAND_WAIT: Duration = Duration::from_secs(60);
 
 pub(super) struct LocalMember {
     runtime: Runtime,
+    catch_up: RefCell<CatchUpProgress>,
 }
 
 impl LocalMember {
     pub(super) fn new() -> anyhow::Result<Self> {
-        Ok(Self { runtime: create_standalone_runtime()? })
+        Ok(Self { runtime: create_standalone_runtime()?, catch_up: RefCell::default() })
     }
 
     /// Returns the member's own view, if it responds.
@@ -46,12 +57,40 @@ impl LocalMember {
 
     /// Returns the member's head and release, if it serves them.
     pub(super) fn node_status(&self) -> Option<NodeStatus> {
-        self.within(RESPONSE_WAIT, async {
-            let mut endpoint = local_endpoint("http", RPC_PORT);
-            endpoint.detect_tls().await;
-            let client = endpoint.rpc_client(RESPONSE_WAIT).ok()?;
-            client.request("blockraft_status", rpc_params![]).await.ok()
-        })?
+        self.call("blockraft_status", rpc_params![])
+    }
+
+    /// Returns a number that grows while the member gets closer to its leader, or `None` if it is
+    /// not catching up.
+    pub(super) fn catch_up_progress(&self, status: &ClusterStatus) -> Option<u64> {
+        let stored_blocks = || (self.first_block(), self.node_status().map(|it| it.block_number));
+        let distances = CatchUpDistances::measure(status, stored_blocks)?;
+        Some(self.catch_up.borrow_mut().record(distances))
+    }
+
+    /// Prepares for a start of the member, after which it falls behind again.
+    pub(super) fn forget_catch_up(&self) {
+        self.catch_up.borrow_mut().restart();
+    }
+
+    /// Returns the values of `blockraft settings set`.
+    pub(super) fn settings_of_operators(&self) -> Option<SettingsChange> {
+        let datadir = installed_datadir();
+        let shown = send_settings_command(&datadir, ClusterSettingsCommand::Show);
+        Some(self.within(RESPONSE_WAIT, shown)?.ok()?.set)
+    }
+
+    /// Returns the groups of `blockraft key public`, if that has set any.
+    pub(super) fn public_groups(&self) -> Option<AccessGroups> {
+        self.within(RESPONSE_WAIT, send_key_command(&installed_datadir(), None))?.ok()?.table.public
+    }
+
+    /// Returns the certificates that the forwarder or the balancer presents for a host name.
+    pub(super) fn served_certificates(&self, name: Option<&str>) -> Option<CertificateChain> {
+        let address = (Ipv4Addr::LOCALHOST, CLUSTER_PORT_DEFAULT).into();
+        self.within(RESPONSE_WAIT, fetch_server_certificates(address, name))?
+            .ok()
+            .map(CertificateChain)
     }
 
     /// Returns the leader's view, if the member knows a leader.
@@ -139,17 +178,22 @@ impl LocalMember {
         })
     }
 
+    fn first_block(&self) -> Option<u64> {
+        let block: Value = self.call("eth_getBlockByNumber", rpc_params!["earliest", false])?;
+        Some(block["number"].as_str()?.parse::<U64>().ok()?.to())
+    }
+
+    fn call<T: DeserializeOwned>(&self, method: &str, params: ArrayParams) -> Option<T> {
+        self.within(RESPONSE_WAIT, async {
+            let mut endpoint = local_endpoint("http", RPC_PORT);
+            endpoint.detect_tls().await;
+            endpoint.rpc_client(RESPONSE_WAIT).ok()?.request(method, params).await.ok()
+        })?
+    }
+
     fn within<T>(&self, wait: Duration, request: impl Future<Output = T>) -> Option<T> {
         self.runtime.block_on(async { timeout(wait, request).await.ok() })
     }
-}
-
-/// Returns a number that changes while a member catches up, or `None` if it does not do that.
-pub(super) fn catch_up_progress(status: &ClusterStatus) -> Option<u64> {
-    let transfer = status.transfers.iter().find(|transfer| transfer.id == status.node_id);
-    let is_behind = transfer.is_some() || (status.syncing.is_some() && status.leader.is_some());
-    let transferred = transfer.map_or(0, |it| u64::from(it.percent) + it.seconds_left.unwrap_or(0));
-    is_behind.then_some(status.applied_index + transferred)
 }
 
 fn local_endpoint(scheme: &str, port: u16) -> RpcEndpoint {

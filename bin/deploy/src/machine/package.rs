@@ -45,6 +45,12 @@ pub(super) fn differs_from_installed() -> bool {
     })
 }
 
+/// Returns the release of the installed program.
+pub(super) fn installed_version() -> Option<String> {
+    let shown = system::run(INSTALLED_PROGRAM, &["--version"]).ok()?;
+    Some(shown.trim().trim_start_matches("blockraft ").to_owned())
+}
+
 /// Fails if this program's package has a lower version than the installed one.
 pub(super) fn ensure_no_downgrade() -> anyhow::Result<()> {
     let installed = system::run("dpkg-query", &["-W", "-f", "${Version}", "blockraft"]);

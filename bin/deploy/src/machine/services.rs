@@ -1,6 +1,9 @@
 //! The machine's systemd services, and the restarts that they are due.
 
-use super::system::{self, POLL_INTERVAL, Say};
+use super::{
+    operator,
+    system::{self, POLL_INTERVAL, Say},
+};
 use crate::{bundle::RPC_PORT, deadline::Deadline};
 use anyhow::{Context, bail};
 use blockraft_options::CLUSTER_PORT_DEFAULT;
@@ -55,6 +58,13 @@ impl Service {
         shown.ok()?.trim().parse().ok().filter(|pid| *pid != 0)
     }
 
+    /// Returns whether the last process of the service has exited with an error.
+    pub(super) fn has_failed(self) -> bool {
+        let shown =
+            system::run("systemctl", &["show", "--property", "Result", "--value", self.unit()]);
+        shown.is_ok_and(|result| result.trim() == "exit-code")
+    }
+
     pub(super) fn is_enabled(self) -> bool {
         system::run("systemctl", &["is-enabled", "--quiet", self.unit()]).is_ok()
     }
@@ -94,6 +104,7 @@ impl Service {
         let mut next_note = Deadline::after(NOTE_INTERVAL);
         while TcpStream::connect((Ipv4Addr::LOCALHOST, self.port())).is_err() {
             self.ensure_alive(pid)?;
+            operator::ensure_present()?;
             if deadline.has_passed() {
                 bail!("{unit} does not listen on port {}: see journalctl -u {unit}", self.port());
             }

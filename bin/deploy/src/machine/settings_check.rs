@@ -2,10 +2,12 @@
 
 use super::{files::ManagedFile, system};
 use crate::{
+    bucket_access::BucketAccess,
     bundle::{
         BACKUP_FILE, CONFIG_DIR, FIREWALL_FILE, FORWARDER_FILE, HAPROXY_FILE, IDENTITY_FILE,
         MachineBundle, NODE_FILE, RAFT_PORT, RPC_PORT,
     },
+    deadline::Deadline,
     variables::{Variables, parse_variables},
 };
 use anyhow::{Context, bail, ensure};
@@ -23,6 +25,7 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 /// The file of further variables that the package's member reads.
@@ -30,7 +33,16 @@ const DEFAULTS_FILE: &str = "/etc/default/blockraft";
 /// The variable of `machine.env` that is set if the cluster has a balancer.
 const BALANCER_SCHEME_VARIABLE: &str = "MACHINE_BALANCER_SCHEME";
 /// This is well within the time after which a silent machine counts as hung.
-const BUCKET_WAIT_SECONDS: &str = "20";
+const BUCKET_WAIT: Duration = Duration::from_secs(20);
+
+/// The depth to which a bucket is checked.
+#[derive(Clone, Copy)]
+pub(super) enum BucketCheck {
+    /// The prefix is only listed, because the command changes nothing.
+    Read,
+    /// A trial object is written, read and deleted.
+    Write,
+}
 
 /// Writes the files into a temporary directory, and has each program check its own there. This
 /// program does that as the services' user.
@@ -52,17 +64,31 @@ pub(super) fn check_files(files: &[ManagedFile]) -> anyhow::Result<()> {
         .map_err(|error| anyhow::anyhow!(format!("{error:#}").replace(&dir, CONFIG_DIR)))
 }
 
-/// Fails unless the member could list the bucket with the folder's credentials.
-pub(super) fn check_bucket(url: &str, bundle: &MachineBundle) -> anyhow::Result<()> {
-    let mut list = system::command_as_service(Path::new("timeout"));
-    list.arg(BUCKET_WAIT_SECONDS).arg(env::current_exe()?).args(["snapshot", "list", "--", url]);
-    list.envs(default_variables()).envs(parse_variables(bundle.text(BACKUP_FILE)));
-    system::output_of(&mut list, &|_| {}).with_context(|| {
-        format!(
-            "the member cannot list the bucket of [backup] in cluster.toml within {BUCKET_WAIT_SECONDS} s"
-        )
-    })?;
-    Ok(())
+/// Fails unless the member could use the bucket with the folder's credentials. With the `datadir`
+/// of a running member, its cluster must also be allowed to save to the prefix.
+pub(super) fn check_bucket(
+    url: &str,
+    bundle: &MachineBundle,
+    check: BucketCheck,
+    datadir: Option<&Path>,
+) -> anyhow::Result<()> {
+    let mut command = system::command_as_service(Path::new("timeout"));
+    command.arg(BUCKET_WAIT.as_secs().to_string()).arg(env::current_exe()?).arg("snapshot");
+    match (check, datadir) {
+        (BucketCheck::Read, _) => command.arg("list"),
+        (BucketCheck::Write, None) => command.arg("check"),
+        (BucketCheck::Write, Some(datadir)) => command.args(["check", "--datadir"]).arg(datadir),
+    };
+    // The package's variables may name a data directory that has no running member yet.
+    command.args(["--", url]).envs(default_variables()).env_remove("BLOCKRAFT_DATADIR");
+    let _authority = BucketAccess::from_bundle(bundle).lend_to(&mut command)?;
+
+    let deadline = Deadline::after(BUCKET_WAIT);
+    let mut result = system::output_of(&mut command, &|_| {}).map(drop);
+    if result.is_err() && deadline.has_passed() {
+        result = Err(anyhow::anyhow!("it has not responded in {} s", BUCKET_WAIT.as_secs()));
+    }
+    result.context("the member cannot use the bucket of [backup] in cluster.toml")
 }
 
 /// Checks the options of `node` with this file, or without one, those of `forward`. Both read this
@@ -159,7 +185,8 @@ fn check_staged(dir: &str, texts: &BTreeMap<&str, String>) -> anyhow::Result<()>
     Ok(())
 }
 
-fn default_variables() -> Variables {
+/// Returns the further variables that the package's member reads.
+pub(super) fn default_variables() -> Variables {
     parse_variables(&fs::read_to_string(DEFAULTS_FILE).unwrap_or_default())
 }
 

@@ -1,5 +1,6 @@
 //! The machine's other programs, and its lock.
 
+use super::operator;
 use crate::deadline::Deadline;
 use anyhow::{Context, bail, ensure};
 use std::{
@@ -46,6 +47,7 @@ pub(super) fn lock_machine(wait: Duration, say: Say<'_>) -> anyhow::Result<File>
             }
             Err(TryLockError::WouldBlock) => {}
         }
+        operator::ensure_present()?;
         if !std::mem::replace(&mut is_reported, true) {
             say("waiting for another command, which is changing this machine");
         }

@@ -26,18 +26,18 @@ done
 "#;
 
 impl Workplace {
-    fn report(&self, host: &str, report: &Value) {
+    pub(super) fn report(&self, host: &str, report: &Value) {
         fs::write(self.path(&format!("{host}.json")), report.to_string()).unwrap();
     }
 
-    fn report_new_machines(&self, hosts: &[&str]) {
+    pub(super) fn report_new_machines(&self, hosts: &[&str]) {
         for host in hosts {
             self.report(host, &json!({ "state": { "needs_install": true, "lacks_chain": true } }));
         }
     }
 
     /// Runs a command that must end with this exit code, and returns its output.
-    fn run_with_machines(&self, line: &str, expected_code: i32) -> String {
+    pub(super) fn run_with_machines(&self, line: &str, expected_code: i32) -> String {
         // The shell writes the script, because another thread's child could inherit it open here.
         let mut write = Command::new("sh");
         write.args(["-c", r#"printf %s "$0" >ssh"#, SSH]).current_dir(&self.0);
@@ -53,7 +53,7 @@ impl Workplace {
 }
 
 /// Returns the report of a working member in a cluster of three ready voters.
-fn working_member() -> Value {
+pub(super) fn working_member() -> Value {
     let voter = json!({ "is_voter": true, "is_ready": true });
     json!({
         "state": { "data": "Own", "is_running": true, "is_serving": true },
@@ -61,7 +61,7 @@ fn working_member() -> Value {
     })
 }
 
-fn working_cluster() -> Workplace {
+pub(super) fn working_cluster() -> Workplace {
     let place = Workplace::with_cluster();
     for host in ["node1", "node2", "node3"] {
         place.report(host, &working_member());
@@ -70,7 +70,7 @@ fn working_cluster() -> Workplace {
     place
 }
 
-fn assert_contains(text: &str, part: &str) {
+pub(super) fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "expected `{part}` in: {text}");
 }
 
