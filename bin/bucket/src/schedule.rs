@@ -34,8 +34,6 @@ use std::{
 };
 use tokio::runtime::Runtime;
 
-const INTERVAL_DEFAULT: Duration = Duration::from_secs(3600);
-const KEEP_COUNT_DEFAULT: u32 = 24;
 /// The interval at which the metrics are updated, and the schedule is checked.
 const TICK: Duration = Duration::from_secs(1);
 /// The delay after a failure, and between two looks at the bucket while a backup is due.
@@ -65,7 +63,7 @@ struct BackupScheduleStatus {
 /// Starts the threads that save and watch the backups of the member on `datadir`, if `args` name a
 /// bucket. They wait for the node, and run until the process ends.
 pub fn start_schedule(datadir: &Path, args: BackupScheduleArgs) -> anyhow::Result<()> {
-    let Some(url) = args.backup_url else {
+    let Some(url) = args.backup_url.clone() else {
         if args.backup_interval.is_some() || args.backup_keep.is_some() {
             tracing::warn!("no backups are scheduled: set --backup-url");
         }
@@ -79,7 +77,7 @@ pub fn start_schedule(datadir: &Path, args: BackupScheduleArgs) -> anyhow::Resul
     let earlier = earlier.filter(|earlier| earlier.url == url.to_string());
     let status = Arc::new(Mutex::new(BackupScheduleStatus {
         url: url.to_string(),
-        interval_seconds: args.backup_interval.unwrap_or(INTERVAL_DEFAULT).as_secs(),
+        interval_seconds: args.interval().as_secs(),
         newest_saved_at: earlier.and_then(|earlier| earlier.newest_saved_at),
         error: None,
         is_saving: false,
@@ -87,7 +85,7 @@ pub fn start_schedule(datadir: &Path, args: BackupScheduleArgs) -> anyhow::Resul
     let schedule = BackupSchedule {
         datadir: datadir.to_owned(),
         url,
-        keep: args.backup_keep.map_or(KEEP_COUNT_DEFAULT, u32::from),
+        keep: args.keep_count().get(),
         status: status.clone(),
         runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()?,
     };
