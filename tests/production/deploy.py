@@ -2,7 +2,7 @@
 """Runs the procedures of docs/operate/ on hosts in namespaces, with the Debian package, systemd, nftables and OpenSSH.
 
 Needs root, and Debian's packages systemd, nftables, haproxy, iproute2, openssh-server, sudo, openssl, procps and curl. The scenario
-`upgrade` also needs SeaweedFS (`weed`), and the previous release's program in BLOCKRAFT_PREVIOUS.
+`upgrade` also needs SeaweedFS (`weed`), and the previous release's program in BLOCKRAFT_PREVIOUS; `company-bucket` needs the former.
 Outside its namespaces it creates only a temporary folder and a control group, and removes both.
 """
 
@@ -17,6 +17,7 @@ import tempfile
 from dataclasses import asdict
 from pathlib import Path
 
+import company_bucket
 import founding
 import health
 import lifetime
@@ -26,7 +27,8 @@ from hosts import PATH, run
 from manual import ROOT
 from support import until
 
-SCENARIOS = {"founding": founding, "upgrade": upgrade, "lifetime": lifetime, "health": health}
+SCENARIOS = {"founding": founding, "upgrade": upgrade, "lifetime": lifetime}
+SCENARIOS |= {"health": health, "company-bucket": company_bucket}
 SCENARIO_SECONDS = 1800
 TOOLS = ["/lib/systemd/systemd", "apt", "curl", "dpkg-deb", "haproxy", "ip", "nft", "node", "nsenter", "openssl", "pgrep", "scp"]
 TOOLS += ["setpriv", "sshd", "sudo", "sysctl", "unshare"]
@@ -125,6 +127,9 @@ def main() -> int:
     if missing and "upgrade" in arguments.only:
         arguments.only.remove("upgrade")
         report_skip("the scenario `upgrade`", missing)
+    if "SeaweedFS" in missing and "company-bucket" in arguments.only:
+        arguments.only.remove("company-bucket")
+        report_skip("the scenario `company-bucket`", ["SeaweedFS"])
 
     with tempfile.TemporaryDirectory(prefix="blockraft-production-") as folder:
         temporary = Path(folder).resolve()
