@@ -8,7 +8,6 @@ mod apt;
 mod catch_up;
 mod data;
 mod files;
-mod https;
 mod ineffective_options;
 mod inspection;
 mod install;
@@ -18,7 +17,6 @@ mod operator;
 mod package;
 mod plain_http;
 mod retention;
-mod review;
 mod services;
 mod setting_changes;
 mod settings_check;
@@ -71,7 +69,7 @@ fn install_folder(
     let inspection = Inspection::new(bundle, &member)?;
     inspection.ensure_installable()?;
     inspection.check(inspection::installed_genesis_hash()?, BucketCheck::Write)?;
-    let review = review::review(&inspection)?;
+    let review = inspection.review()?;
     for change in &review.changes {
         say(&escape_for_terminal(&change.to_string()));
     }

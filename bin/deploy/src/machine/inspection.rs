@@ -1,11 +1,13 @@
 //! Compares a machine with its folder, and changes nothing.
 
+mod https;
+mod review;
+
 use super::{
     data,
     files::{self, FileState, ManagedFile},
-    https,
     member::LocalMember,
-    network, package, review,
+    network, package,
     services::{RECORDS_DIR, Service},
     settings_check::{self, BucketCheck},
     system,
@@ -17,7 +19,7 @@ use crate::{
         configured_backup_url, configured_datadir, installed_datadir,
     },
     cluster_folder::hash_stream,
-    protocol::MachineReport,
+    protocol::{FolderReview, MachineReport},
 };
 use alloy_primitives::B256;
 use anyhow::{Context, bail, ensure};
@@ -299,6 +301,11 @@ impl<'a> Inspection<'a> {
             has_failed,
             review: Some(review::review(self)?),
         })
+    }
+
+    /// Returns the values that the installation changes, and the warnings about the options.
+    pub(super) fn review(&self) -> anyhow::Result<FolderReview> {
+        review::review(self)
     }
 
     /// Returns the paths of the files that were edited on the machine in more than a comment.

@@ -1,6 +1,5 @@
 //! The operator's requests on standard input, and the end of all waits when the operator is gone.
 
-use super::system::POLL_INTERVAL;
 use crate::{deadline::Deadline, protocol::KEEPALIVE_INTERVAL};
 use std::{
     error::Error,
@@ -17,6 +16,7 @@ use std::{
 const MISSED_KEEPALIVE_COUNT_MAX: u32 = 6;
 /// The time that a step gets after the end of the input. An ordinary restart finishes within it.
 const FINISH_WAIT: Duration = Duration::from_secs(5);
+const PRESENCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time from which the operator counts as gone; `None` for a command without a connection.
 static DEPARTURE: Mutex<Option<Deadline>> = Mutex::new(None);
@@ -43,7 +43,7 @@ pub(super) fn requests() -> io::Result<impl Iterator<Item = String>> {
 
     Ok(iter::from_fn(move || {
         loop {
-            match lines.recv_timeout(POLL_INTERVAL) {
+            match lines.recv_timeout(PRESENCE_CHECK_INTERVAL) {
                 Err(RecvTimeoutError::Timeout) if ensure_present().is_ok() => {}
                 received => return received.ok(),
             }

@@ -1,12 +1,10 @@
 //! Checks the certificate for HTTPS that a machine is to get, and the one that it serves.
 
-use super::{
-    files::{self, FileState},
-    inspection::Inspection,
-};
+use super::Inspection;
 use crate::{
     bundle::{CONFIG_DIR, FORWARDER_FILE, HTTPS_CERT_FILE, NAMES_VARIABLE},
     https_certificate::CertificateChain,
+    machine::files::{self, FileState},
     variables::parse_variables,
 };
 use anyhow::Context;

@@ -1,16 +1,16 @@
 //! Collects what the operator should know of a machine's folder before it is installed.
 
-use super::{
-    files::{self, FileState},
-    ineffective_options::{self, OptionContext, SETTING_OPTIONS},
-    inspection::Inspection,
-    package,
-    retention::shortened_retentions,
-    setting_changes, settings_check,
-};
+use super::Inspection;
 use crate::{
     bundle::{NODE_FILE, installed_datadir},
     cluster_folder::flatten_options,
+    machine::{
+        files::{self, FileState},
+        ineffective_options::{self, OptionContext, SETTING_OPTIONS},
+        package,
+        retention::shortened_retentions,
+        setting_changes, settings_check,
+    },
     protocol::{FolderReview, SettingChange},
 };
 use blockraft_host::{text_file::parse_toml, version::full_version};
