@@ -173,7 +173,7 @@ fn files_created_as_root_belong_to_the_data_directory_owner() {
 }
 
 #[test]
-fn fork_trusts_a_private_ca_after_a_redirect_from_http() {
+fn fork_trusts_a_private_ca_after_a_redirect_from_http_or_ws() {
     use crate::fork::providers::{failed_fork_stderr, serve_fixed_response};
     let dir = tempfile::tempdir().unwrap();
     write_genesis(dir.path(), |_| {});
@@ -182,12 +182,16 @@ fn fork_trusts_a_private_ca_after_a_redirect_from_http() {
     fs::write(dir.path().join("tls.key"), identity.signing_key.serialize_pem()).unwrap();
     let (_node, port) =
         start_node(dir.path(), "--datadir data --http.tls-cert tls.pem --http.tls-key tls.key");
-    let (redirect, _requests) =
-        serve_fixed_response(format!("308 X\r\nLocation: https://localhost:{port}"));
-    for (file, expected) in [("tls.pem", "does not exist yet"), ("absent.pem", "UnknownIssuer")] {
-        let output =
-            failed_fork_stderr(&redirect, "SSL_CERT_FILE", dir.path().join(file).as_os_str());
-        assert!(output.contains(expected), "{output}");
+    for scheme in ["http", "ws"] {
+        let (redirect, _requests) =
+            serve_fixed_response(format!("308 X\r\nLocation: {scheme}s://localhost:{port}"));
+        let url = format!("{scheme}://{redirect}");
+        for (file, expected) in [("tls.pem", "does not exist yet"), ("absent.pem", "UnknownIssuer")]
+        {
+            let output =
+                failed_fork_stderr(&url, "SSL_CERT_FILE", dir.path().join(file).as_os_str());
+            assert!(output.contains(expected), "{scheme}: {output}");
+        }
     }
 }
 

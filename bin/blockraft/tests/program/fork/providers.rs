@@ -94,8 +94,11 @@ fn requests_go_through_the_socks_proxy_of_the_environment() {
     let (proxy, proxy_requests) =
         serve_fixed_response_after_handshake(accept_socks_handshake, "402 X".to_owned());
     for scheme in ["socks5", "socks5h"] {
-        let output =
-            failed_fork_stderr(&upstream, "all_proxy", format!("{scheme}://{proxy}").as_ref());
+        let output = failed_fork_stderr(
+            &format!("http://{upstream}"),
+            "all_proxy",
+            format!("{scheme}://{proxy}").as_ref(),
+        );
         assert!(output.contains("HTTP 402"), "{output}");
         assert!(proxy_requests.try_recv().unwrap().starts_with("POST / "));
     }
@@ -120,11 +123,10 @@ fn accept_socks_handshake(stream: &TcpStream) {
 
 /// Tries to fork a nonexistent block with one environment variable set, and returns the standard
 /// error output.
-pub(crate) fn failed_fork_stderr(address: &str, env_name: &str, env_value: &OsStr) -> String {
+pub(crate) fn failed_fork_stderr(url: &str, env_name: &str, env_value: &OsStr) -> String {
     let folder = tempfile::tempdir().unwrap();
     let port = crate::cluster::harness::reserve_ports(1);
-    let line =
-        format!("anvil --port {port} --retries 0 --fork-block-number 987654 -f http://{address}");
+    let line = format!("anvil --port {port} --retries 0 --fork-block-number 987654 -f {url}");
     let mut command = blockraft_command(&line.split(' ').collect::<Vec<_>>());
     for variable in ["http_proxy", "https_proxy", "all_proxy", "no_proxy"] {
         command.env_remove(variable).env_remove(variable.to_uppercase());
