@@ -20,6 +20,7 @@ mod restore_target;
 mod state_root;
 mod verify;
 
+pub use super::backup_file::is_backup_file;
 pub use dropped_transactions::DroppedTransactionsFile;
 pub use folder::save_backup_to_folder;
 pub use generations::backup_generation_folder;

@@ -175,6 +175,13 @@ impl Write for CompressedGenesisWriter<'_, '_> {
     }
 }
 
+/// Returns whether a file, which may be compressed, begins as a backup does.
+pub fn is_backup_file(path: &Path) -> bool {
+    let mut start = [0; BACKUP_MAGIC.len()];
+    let content = File::open(path).and_then(DecompressingReader::new);
+    content.and_then(|mut content| content.read_exact(&mut start)).is_ok() && start == BACKUP_MAGIC
+}
+
 /// An opened backup file, in the format that its first bytes indicate.
 pub(crate) enum OpenedBackupFile {
     Parts(BackupFileReader),

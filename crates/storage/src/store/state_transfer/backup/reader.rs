@@ -119,7 +119,7 @@ impl BackupReader {
     }
 
     /// Copies the genesis file. Errors name the output `name`.
-    pub(crate) fn copy_genesis_file(
+    pub fn copy_genesis_file(
         &mut self,
         output: &mut dyn Write,
         name: &Path,
