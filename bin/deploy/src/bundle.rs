@@ -51,6 +51,9 @@ pub(crate) struct MachineBundle {
     pub(crate) is_leaving: bool,
     /// Whether the machine is to install the package from which the program runs.
     pub(crate) installs_package: bool,
+    /// Whether the command is a restore, which no state of the bucket may prevent.
+    #[serde(default)]
+    pub(crate) is_for_restore: bool,
 }
 
 /// The variables of a `machine.env`.

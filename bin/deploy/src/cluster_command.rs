@@ -2,7 +2,10 @@
 
 use crate::{
     certificates,
-    cluster_folder::{ClusterFolder, ClusterInventory, DescribedRole, GenesisFile, KnownMachine},
+    cluster_folder::{
+        ClusterFolder, ClusterInventory, DescribedRole, GenesisFile, KnownMachine, backup_argument,
+        is_backup,
+    },
     fleet, machine,
 };
 use anyhow::ensure;
@@ -15,6 +18,16 @@ use std::{path::Path, process::ExitCode};
 
 /// The name under which the manual keeps the Debian package in the working folder.
 const PACKAGE_FILE: &str = "blockraft.deb";
+
+/// The command that brings an edited description to the machines.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NextCommand<'a> {
+    Apply,
+    /// `cluster apply`, with the package for new machines.
+    Install,
+    /// `cluster restore` with this backup.
+    Restore(&'a Path),
+}
 
 /// Runs `blockraft cluster`.
 pub fn run(command: ClusterCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
@@ -37,15 +50,25 @@ pub fn run(command: ClusterCommand, format: OutputFormat) -> anyhow::Result<Exit
 
 fn run_init(args: ClusterInitArgs, format: OutputFormat) -> anyhow::Result<()> {
     let is_new = !ClusterFolder::exists(&args.dir);
+    let backup = Some(args.genesis.as_path()).filter(|path| is_backup(path));
     let mut folder = if is_new {
         let mut inventory = ClusterInventory::default();
         inventory.describe_founders(&args.machines)?;
-        let genesis = GenesisFile::open_for_new_chain(&args.genesis, args.development)?;
+        let genesis = if let Some(backup) = backup {
+            inventory.state.record_founding();
+            GenesisFile::from_backup(backup, args.development)?
+        } else {
+            GenesisFile::open_for_new_chain(&args.genesis, args.development)?
+        };
         ClusterFolder::create(&args.dir, inventory, &genesis)?
     } else {
         let mut folder = ClusterFolder::open(&args.dir)?;
+        let has_same_genesis = match backup {
+            Some(backup) => GenesisFile::from_backup(backup, true)?.hash == folder.genesis().hash,
+            None => folder.genesis().has_content_of(&args.genesis)?,
+        };
         ensure!(
-            folder.genesis().has_content_of(&args.genesis)?,
+            has_same_genesis,
             "{} is the folder of a cluster with another genesis file: give its genesis.json as \
              --genesis, or choose another --dir for a new cluster",
             args.dir.display()
@@ -63,7 +86,14 @@ fn run_init(args: ClusterInitArgs, format: OutputFormat) -> anyhow::Result<()> {
     for warning in folder.inventory.network_warnings() {
         terminal_output::print_warning(&warning);
     }
-    print_summary(&folder, &changed, !folder.inventory.state.is_founded, format);
+    let state = &folder.inventory.state;
+    // A script that repeats this command must not be told to replace a restored chain.
+    let next = match backup {
+        Some(backup) if state.generation == 0 => NextCommand::Restore(backup),
+        _ if state.is_founded => NextCommand::Apply,
+        _ => NextCommand::Install,
+    };
+    print_summary(&folder, &changed, next, format);
     Ok(())
 }
 
@@ -76,7 +106,7 @@ fn run_add(args: &ClusterAddArgs, format: OutputFormat) -> anyhow::Result<()> {
     let mut folder = ClusterFolder::open(&args.dir)?;
     folder.inventory.add(&args.machine, role, args.replace.as_ref())?;
     let changed = folder.save(MEMBER_CERT_DAYS_DEFAULT)?;
-    print_summary(&folder, &changed, true, format);
+    print_summary(&folder, &changed, NextCommand::Install, format);
     Ok(())
 }
 
@@ -84,7 +114,7 @@ fn run_remove(args: &ClusterRemoveArgs, format: OutputFormat) -> anyhow::Result<
     let mut folder = ClusterFolder::open(&args.dir)?;
     folder.inventory.remove(&args.machine)?;
     let changed = folder.save(MEMBER_CERT_DAYS_DEFAULT)?;
-    print_summary(&folder, &changed, false, format);
+    print_summary(&folder, &changed, NextCommand::Apply, format);
     Ok(())
 }
 
@@ -94,14 +124,14 @@ fn run_renew(args: &ClusterRenewArgs, format: OutputFormat) -> anyhow::Result<()
         machine.needs_certificate = machine.id.is_some();
     }
     let changed = folder.save(args.days)?;
-    print_summary(&folder, &changed, false, format);
+    print_summary(&folder, &changed, NextCommand::Apply, format);
     Ok(())
 }
 
 fn run_generate(dir: &Path, format: OutputFormat) -> anyhow::Result<()> {
     let mut folder = ClusterFolder::open(dir)?;
     let changed = folder.save(MEMBER_CERT_DAYS_DEFAULT)?;
-    print_summary(&folder, &changed, false, format);
+    print_summary(&folder, &changed, NextCommand::Apply, format);
     Ok(())
 }
 
@@ -109,7 +139,7 @@ fn run_generate(dir: &Path, format: OutputFormat) -> anyhow::Result<()> {
 fn print_summary(
     folder: &ClusterFolder,
     changed: &[String],
-    has_new_machines: bool,
+    next_command: NextCommand<'_>,
     format: OutputFormat,
 ) {
     if let Some(warning) = folder.inventory.voter_warning() {
@@ -122,7 +152,13 @@ fn print_summary(
     } else {
         path.into()
     });
-    let mut next = format!("blockraft cluster apply --dir {dir}");
+    let mut next = match next_command {
+        NextCommand::Restore(backup) => {
+            format!("blockraft cluster restore --dir {dir} {}", backup_argument(backup))
+        }
+        NextCommand::Apply | NextCommand::Install => format!("blockraft cluster apply --dir {dir}"),
+    };
+    let has_new_machines = next_command != NextCommand::Apply;
     let has_package = Path::new(PACKAGE_FILE).is_file();
     if has_new_machines && has_package {
         next += &format!(" --package {PACKAGE_FILE}");
@@ -157,6 +193,9 @@ fn print_summary(
         count => format!("\n{count} files changed in {dir}"),
     };
     text += ". It has the authority's key: back it up, and keep it off the members' machines.\n";
+    if matches!(next_command, NextCommand::Restore(_)) && description.backup.is_none() {
+        text += "If the chain has scheduled backups, first describe them under [backup] in cluster.toml.\n";
+    }
     if has_new_machines && !has_package {
         text +=
             "For machines that lack the Debian package, add --package FILE to the next command.\n";

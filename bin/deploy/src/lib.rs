@@ -24,5 +24,6 @@ mod machine;
 pub mod node_config_file;
 mod protocol;
 mod variables;
+mod writer_probe;
 
 pub use bundle::{INSTALLED_MACHINE_FILE, installed_cluster_url};

@@ -14,12 +14,16 @@ mod install;
 mod member;
 mod network;
 mod operator;
+mod own_program;
 mod package;
 mod plain_http;
+mod present_chain;
+mod restored_chain;
 mod retention;
 mod services;
 mod setting_changes;
 mod settings_check;
+mod stored_chain;
 mod system;
 
 use crate::{
@@ -44,6 +48,9 @@ pub(crate) fn run(command: ClusterMachineCommand) -> anyhow::Result<()> {
             install_folder(&mut bundle, &folder, allow_pause).context(host)
         }
         ClusterMachineCommand::Serve => agent::serve(),
+        ClusterMachineCommand::StoredChain { datadir, command } => {
+            stored_chain::run(&datadir, command)
+        }
         ClusterMachineCommand::Check { config } => settings_check::check_in_process(config),
     }
 }

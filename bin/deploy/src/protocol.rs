@@ -1,6 +1,12 @@
 //! The messages between `cluster apply` and a machine. Each is one line of JSON on the standard
 //! input or output of `ssh`. An empty line tells the machine that the operator is still there.
 
+mod restore_messages;
+
+pub(crate) use restore_messages::{
+    LaterBlocks, PresentChain, RestoreRequest, SavedTransactions, StagedChain, StagingOrder,
+};
+
 use crate::{bucket_access::BucketAccess, bundle::MachineBundle};
 use blockraft_node::membership::MembershipCommand;
 use blockraft_rollout::{FolderRevision, ObservedMembership, ObservedState};
@@ -17,6 +23,10 @@ pub(crate) const PACKAGE_FILE: &str = "blockraft.deb";
 pub(crate) const UPLOADED_GENESIS: &str = "/var/cache/blockraft/genesis.json";
 /// The place of an uploaded backup in the data directory, which has the most room.
 pub(crate) const UPLOADED_BACKUP_DIR: &str = "set-aside-upload";
+/// The place in the data directory of a restored chain, until it replaces the member's.
+pub(crate) const STAGED_CHAINS_DIR: &str = "set-aside-restored";
+/// The file with the arguments of the restore that has stopped this machine's member.
+pub(crate) const RESTORE_MARK_FILE: &str = "/etc/blockraft/.installed/stopped-by-restore";
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum MachineRequest {
@@ -33,15 +43,7 @@ pub(crate) enum MachineRequest {
     SetAside(MachineBundle),
     /// Responds with a [`DataDiskUsage`].
     MeasureDisk,
-    /// Responds with the output of `snapshot verify`.
-    VerifyBackup(BackupSource),
-    /// Restores a backup, or without one, recovers from the machine's own data.
-    Seed {
-        bundle: MachineBundle,
-        member: String,
-        cluster_name: String,
-        backup: Option<BackupSource>,
-    },
+    Restore(RestoreRequest),
     Install {
         bundle: MachineBundle,
         allows_pause: bool,
@@ -98,6 +100,10 @@ pub(crate) struct MachineReport {
     pub(crate) version: Option<String>,
     pub(crate) block: Option<u64>,
     pub(crate) backup: Option<BackupStatus>,
+    /// The arguments of the restore for which [`ObservedState::is_stopped_for_restore`] is set.
+    pub(crate) stopped_by_restore: Option<String>,
+    /// Whether the machine's program reads a [`RestoreRequest`], which that of 0.9.0 does not.
+    pub(crate) knows_restore_requests: bool,
     /// The reason why clients fail although the services are ready.
     pub(crate) client_problem: Option<String>,
     /// Whether the member's process has ended with an error.

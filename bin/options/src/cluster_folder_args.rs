@@ -1,6 +1,6 @@
 //! Arguments of the commands that describe a cluster in its folder, and operate its machines.
 
-use crate::list_items::list_of;
+use crate::{list_items::list_of, restore_target::RestoreTargetArgs};
 use blockraft_host::network_names::HostName;
 use blockraft_primitives::{IpNetwork, NodeId};
 use clap::{Args, Subcommand};
@@ -19,8 +19,9 @@ pub struct ClusterInitArgs {
     /// The cluster's folder, which is created if it does not exist.
     #[arg(long)]
     pub dir: PathBuf,
-    /// Genesis file of the chain, as written by `blockraft genesis`.
-    #[arg(long)]
+    /// Genesis file of the chain, as written by `blockraft genesis`. To restore a chain, give one
+    /// of its backups instead: a file, a folder, or an `s3://` or `https://` URL.
+    #[arg(long, alias = "backup")]
     pub genesis: PathBuf,
     /// Host names under which clients reach the cluster, comma separated. IP addresses and names
     /// without a dot always work.
@@ -106,8 +107,22 @@ pub struct ClusterApplyArgs {
 #[derive(Debug, Args)]
 pub struct ClusterRestoreArgs {
     /// A backup file or folder on this computer, or an `s3://` or `https://` URL. Without one, the
-    /// chain continues from the surviving member with the most advanced log.
+    /// source is the members' own chain, and without a block or a time too, the chain continues
+    /// from the surviving member with the most advanced log.
     pub backup: Option<String>,
+    /// The last block of the restored chain.
+    #[command(flatten)]
+    pub target: RestoreTargetArgs,
+    /// Revoke all clients' keys in the restored chain.
+    #[arg(long)]
+    pub drop_keys: bool,
+    /// Take the prefix of the scheduled backups over even from a cluster that still runs on other
+    /// machines, which can then save no more backups there.
+    #[arg(long)]
+    pub take_over: bool,
+    /// Give up an interrupted restore, and start the members again with their chain.
+    #[arg(long, conflicts_with_all = ["backup", "to_block", "to_time", "drop_keys", "take_over"])]
+    pub abandon: bool,
     /// The cluster's folder, as written by `blockraft cluster init`.
     #[arg(long)]
     pub dir: PathBuf,
@@ -152,6 +167,42 @@ pub enum ClusterMachineCommand {
     Check {
         /// The member's `node.toml`.
         config: Option<PathBuf>,
+    },
+    /// Read a stopped member's chain for `cluster restore`, and print the result as JSON.
+    StoredChain {
+        /// The member's data directory.
+        #[arg(long)]
+        datadir: PathBuf,
+        /// The subject to read.
+        #[command(subcommand)]
+        command: StoredChainCommand,
+    },
+}
+
+/// `blockraft cluster machine stored-chain`
+#[derive(Debug, Subcommand)]
+pub enum StoredChainCommand {
+    /// Count the transactions of the pool, and of the blocks after one.
+    Count {
+        /// The last block that is not counted. The default is the head.
+        after: Option<u64>,
+    },
+    /// Save a backup.
+    SaveBackup {
+        /// The new file.
+        file: PathBuf,
+    },
+    /// Save the transactions of the pool, and of the blocks after one.
+    SaveTransactions {
+        /// The last block that is not saved.
+        after: u64,
+        /// The folder of the new file.
+        folder: PathBuf,
+    },
+    /// Find the last block that the chain shares with another.
+    CommonBlock {
+        /// The other chain's data directory.
+        other: PathBuf,
     },
 }
 

@@ -56,7 +56,7 @@ pub use cluster_admin_args::{
 pub use cluster_folder_args::{
     ClusterAddArgs, ClusterApplyArgs, ClusterFolderArgs, ClusterInitArgs, ClusterMachineCommand,
     ClusterRemoveArgs, ClusterRenewArgs, ClusterRestoreArgs, ClusterRunArgs,
-    MEMBER_CERT_DAYS_DEFAULT, MachineArg, MachineReference,
+    MEMBER_CERT_DAYS_DEFAULT, MachineArg, MachineReference, StoredChainCommand,
 };
 pub use cluster_settings::SettingsCommand;
 pub use container_command_args::{CheckUpgradeArgs, HealthCheckArgs};

@@ -13,6 +13,8 @@ pub struct ObservedCluster {
     pub membership: Option<ObservedMembership>,
     /// The source of the chain.
     pub origin: ChainOrigin,
+    /// The state of a restore, apart from its source.
+    pub restore: ObservedRestore,
     /// Whether an upgrade may begin: a backup is saved, or the operator has declined one.
     pub is_backup_settled: bool,
     /// Whether the operator accepts that a cluster of one or two voters pauses for a restart.
@@ -30,6 +32,18 @@ pub enum ChainOrigin {
     Backup(NodeId),
     /// A recovery is under way, from the survivor with the most advanced log.
     Survivors,
+}
+
+/// The folder's record of a restore, and the command's part in it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ObservedRestore {
+    /// The highest node id at the time when an unfinished restore began its generation. `None` if
+    /// the folder records none.
+    pub last_member: Option<NodeId>,
+    /// Whether the command is a `cluster restore` that the operator has confirmed.
+    pub is_confirmed: bool,
+    /// Whether this command has yet to try to make the cluster the writer of its backups' prefix.
+    pub needs_take_over: bool,
 }
 
 /// One machine.
@@ -78,6 +92,8 @@ pub struct ObservedState {
     pub is_running: bool,
     /// Whether a member's service starts by itself, also if its process does not run now.
     pub is_enabled: bool,
+    /// Whether a restore has stopped the member, and has been neither finished nor abandoned here.
+    pub is_stopped_for_restore: bool,
     /// Whether the machine has no data, or its running member reports that it has joined no chain.
     pub lacks_chain: bool,
     /// Whether the member is fetching entries or the state.

@@ -1,7 +1,8 @@
 //! The order of the steps.
 
 use crate::{
-    ChainOrigin, MachineData, MachineRole, ObservedCluster, ObservedMembership, ObservedState,
+    ChainOrigin, InterruptedRestore, MachineData, MachineRole, ObservedCluster, ObservedMembership,
+    ObservedState,
 };
 use blockraft_primitives::NodeId;
 use std::cmp::Reverse;
@@ -19,7 +20,7 @@ pub enum RolloutDecision {
     Done,
 }
 
-/// One change. Each names a machine by its index, except for the founding.
+/// One change. Each names a machine by its index, unless it changes only the folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RolloutStep {
     /// Install the packages on a machine that runs no member.
@@ -28,6 +29,10 @@ pub enum RolloutStep {
     StopServices(usize),
     /// Make this machine the only member of the new generation.
     Seed(usize),
+    /// Make the restored cluster the writer of its backups' prefix, through this member.
+    TakeOverPrefix(usize),
+    /// Note in the folder that the members have the restored chain.
+    EndRestore,
     /// Note in the folder that the chain exists, so that it is never founded again.
     RecordFounding,
     /// Install only the firewall, and record the folder's revision, which locks older copies out.
@@ -55,6 +60,8 @@ pub enum RolloutObstacle {
     Refused(usize),
     /// This machine cannot be reached.
     Unreachable(usize),
+    /// A restore must be finished or abandoned first.
+    InterruptedRestore(InterruptedRestore),
     /// The chain has been founded, and no machine that responds has it.
     NoChain,
     /// The cluster has a member that the folder does not know.
@@ -108,6 +115,9 @@ impl ObservedCluster {
         if let Some(index) = self.find(|_, state| state.refuses) {
             return Some(Stop(RolloutObstacle::Refused(index)));
         }
+        if let Some(restore) = self.interrupted_restore().filter(|_| !self.restore.is_confirmed) {
+            return Some(Stop(RolloutObstacle::InterruptedRestore(restore)));
+        }
         if let Some(index) = self.find(|role, state| role.is_described() && state.lacks_package) {
             return Some(Take(RolloutStep::InstallPackage(index)));
         }
@@ -130,6 +140,9 @@ impl ObservedCluster {
                 }
             }
             (ChainOrigin::Genesis, None) => {}
+        }
+        if let Some(step) = self.concluding_restore_step() {
+            return Some(Take(step));
         }
 
         if let Some(index) = self.find(|_, state| state.needs_firewall) {
@@ -163,8 +176,8 @@ impl ObservedCluster {
         if let Some(index) = self.find(|_, state| state.needs_firewall) {
             return Take(RolloutStep::UpdateFirewall(index));
         }
-        if let Some(index) = self.find(|_, state| state.is_running || state.is_enabled) {
-            return Take(RolloutStep::StopServices(index));
+        if let Some(index) = self.members_to_stop().first() {
+            return Take(RolloutStep::StopServices(*index));
         }
 
         if let ChainOrigin::Backup(id) = self.origin {
@@ -187,6 +200,19 @@ impl ObservedCluster {
         ends.max().map_or(Stop(RolloutObstacle::NoChain), |(_, Reverse(index))| {
             Take(RolloutStep::Seed(index))
         })
+    }
+
+    /// Returns the step that is due once the restored chain has a leader.
+    fn concluding_restore_step(&self) -> Option<RolloutStep> {
+        self.restore.last_member?;
+        self.membership.as_ref()?;
+        if self.restore.needs_take_over {
+            let serving = self.find(|role, state| {
+                role.described_id().is_some() && state.data == MachineData::Own && state.is_serving
+            });
+            return serving.map(RolloutStep::TakeOverPrefix);
+        }
+        self.have_members_joined().then_some(RolloutStep::EndRestore)
     }
 
     /// Makes room for the described members, adds them, and promotes them.
@@ -378,7 +404,7 @@ impl ObservedCluster {
         }
     }
 
-    fn reachable(&self) -> impl Iterator<Item = (usize, MachineRole, &ObservedState)> {
+    pub(crate) fn reachable(&self) -> impl Iterator<Item = (usize, MachineRole, &ObservedState)> {
         let machines = self.machines.iter().enumerate();
         machines.filter_map(|(index, machine)| Some((index, machine.role, machine.state.as_ref()?)))
     }
@@ -391,15 +417,18 @@ impl ObservedCluster {
     }
 
     /// Returns the first reachable machine that meets a condition.
-    fn find(&self, condition: impl Fn(MachineRole, &ObservedState) -> bool) -> Option<usize> {
+    pub(crate) fn find(
+        &self,
+        condition: impl Fn(MachineRole, &ObservedState) -> bool,
+    ) -> Option<usize> {
         self.reachable().find(|(_, role, state)| condition(*role, state)).map(|(index, ..)| index)
     }
 
-    fn unreachable(&self, condition: impl Fn(MachineRole) -> bool) -> Option<usize> {
+    pub(crate) fn unreachable(&self, condition: impl Fn(MachineRole) -> bool) -> Option<usize> {
         self.machines.iter().position(|machine| machine.state.is_none() && condition(machine.role))
     }
 
-    fn index_of(&self, id: NodeId) -> Option<usize> {
+    pub(crate) fn index_of(&self, id: NodeId) -> Option<usize> {
         self.machines.iter().position(|machine| machine.role.node_id() == Some(id))
     }
 }

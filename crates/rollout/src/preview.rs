@@ -43,6 +43,8 @@ impl ObservedCluster {
                 self.origin = ChainOrigin::Members;
                 self.assume_founding(&[index]);
             }
+            RolloutStep::TakeOverPrefix(_) => self.restore.needs_take_over = false,
+            RolloutStep::EndRestore => self.restore.last_member = None,
             RolloutStep::RecordFounding => self.origin = ChainOrigin::Members,
             RolloutStep::UpdateFirewall(index) => self.state(index).needs_firewall = false,
             RolloutStep::RecordDeparture(index) => {

@@ -6,8 +6,8 @@
 mod world;
 
 use crate::{
-    MachineRole, ObservedCluster, ObservedMachine, ObservedState, RolloutDecision, RolloutObstacle,
-    RolloutStep,
+    InterruptedRestore, MachineRole, ObservedCluster, ObservedMachine, ObservedState,
+    RolloutDecision, RolloutObstacle, RolloutStep,
 };
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +33,8 @@ fn rollouts_are_safe_with_failing_machines_and_finish_without() {
 
     let expected = "AddMember Install NeededVoter NoChain NoLockedMajority Promote RecordDeparture \
                     RecordFounding Refused RemoveMember SaveBackup Seed SetAside StopServices \
-                    Unreachable UpdateFirewall";
+                    Unreachable UpdateFirewall EndRestore InterruptedRestore TakeOverPrefix \
+                    Abandon";
     for kind in expected.split_whitespace().filter(|_| seeds.len() > 1) {
         assert!(coverage.get(kind) > Some(&10), "{kind} is hardly tested: {coverage:?}");
     }
@@ -131,14 +132,60 @@ fn founders_change_only_while_one_of_them_shows_that_there_is_no_chain() {
 #[test]
 fn restore_disables_a_member_that_would_start_again_by_itself() {
     let (mut world, mut folder) = founded(3);
-    world.begin_restore(&mut folder, true);
-    let mut cluster = observe_once(&mut world, &folder);
+    let mut command = Command::start_restore(&mut world, &folder, 0, true).unwrap();
+    while command.is_stopping() {
+        assert!(world.prepare_restore(&mut command, &mut folder));
+    }
+    let mut cluster = world.observe(&command, &folder);
     let state = cluster.machines[1].state.as_mut().unwrap();
     (state.is_running, state.is_enabled) = (false, true);
 
     let (steps, _) = cluster.preview();
     let before_seed = steps.split(|step| matches!(step, RolloutStep::Seed(_))).next().unwrap();
     assert!(before_seed.contains(&RolloutStep::StopServices(1)), "{steps:?}");
+}
+
+#[test]
+fn restore_that_ends_before_a_member_stops_leaves_nothing() {
+    let (mut world, mut folder) = founded(3);
+    assert!(Command::start_restore(&mut world, &folder, 0, true).is_some());
+    world.unlock(0);
+    assert_eq!(apply_calmly(&mut world, &mut folder), (Vec::new(), RolloutDecision::Done));
+}
+
+#[test]
+fn apply_only_names_a_restore_that_has_stopped_a_member() {
+    // The fourth step begins the generation.
+    for step_count in 1..=4 {
+        let (mut world, mut folder) = founded(3);
+        let mut command = Command::start_restore(&mut world, &folder, 0, true).unwrap();
+        for _ in 0..step_count {
+            assert!(world.prepare_restore(&mut command, &mut folder));
+        }
+        world.unlock(0);
+
+        let obstacle = RolloutObstacle::InterruptedRestore(InterruptedRestore::Reversible);
+        let refusal = (Vec::new(), RolloutDecision::Stop(obstacle));
+        assert_eq!(apply_calmly(&mut world, &mut folder), refusal);
+        assert!(world.abandon_restore(&mut folder, 0));
+        assert_eq!(apply_calmly(&mut world, &mut folder).1, RolloutDecision::Done);
+        assert_eq!(world.chain_count(), 1);
+    }
+}
+
+#[test]
+fn restore_ends_without_its_balancer() {
+    let (mut world, mut folder) = founded(3);
+    let mut command = Command::start_restore(&mut world, &folder, 0, true).unwrap();
+    while command.is_stopping() {
+        assert!(world.prepare_restore(&mut command, &mut folder));
+    }
+    let mut cluster = world.observe(&command, &folder);
+    cluster.machines.push(ObservedMachine { role: MachineRole::Balancer, state: None });
+
+    let (steps, obstacle) = cluster.preview();
+    assert_eq!(steps.last(), Some(&RolloutStep::EndRestore));
+    assert_eq!(obstacle, Some(RolloutObstacle::Unreachable(3)));
 }
 
 #[test]
@@ -198,7 +245,15 @@ fn simulate(seed: u64, coverage: &mut Coverage) {
             0..=9 => world.disturb(&mut random),
             10..=24 => world.repair(&mut random),
             25..=27 if is_idle => edit(&mut folders[0], &mut random),
-            28 if is_idle => world.begin_restore(&mut folders[0], random.random_bool(0.5)),
+            28 | 33 if is_idle => {
+                let has_backup = random.random_bool(0.5);
+                commands[0] = Command::start_restore(&mut world, &folders[0], 0, has_backup);
+            }
+            34..=36 if commands[operator].is_none() => {
+                let is_abandoned = world.abandon_restore(&mut folders[operator], operator);
+                *coverage.entry("Abandon".to_owned()).or_default() += usize::from(is_abandoned);
+            }
+            37..=39 => world.start_by_hand(&folders[0], &mut random),
             29 if commands[1].is_none() => folders[1] = folders[0].clone(),
             30..=32 => {
                 commands[operator] = None;
@@ -210,6 +265,15 @@ fn simulate(seed: u64, coverage: &mut Coverage) {
                     .take()
                     .or_else(|| Command::start(&mut world, folder, operator));
                 let Some(mut command) = started else { continue };
+                if command.is_stopping() {
+                    if world.prepare_restore(&mut command, folder) {
+                        commands[operator] = Some(command);
+                    } else {
+                        world.unlock(operator);
+                    }
+                    continue;
+                }
+
                 let decision = world.observe(&command, folder).decide();
                 let name = format!("{decision:?}");
                 *coverage
@@ -241,10 +305,17 @@ fn finish(world: &mut World, folders: [Folder; 2]) {
     world.overwrite_with(&mut folder);
     folder.edit(|folder| folder.has_mistake = false);
 
-    if apply_calmly(world, &mut folder).1 != RolloutDecision::Done {
+    // The first abandonment may return to a generation whose own restore was interrupted.
+    while world.abandon_restore(&mut folder, 0) {}
+    let mut end = apply_calmly(world, &mut folder).1;
+    if matches!(end, RolloutDecision::Stop(RolloutObstacle::InterruptedRestore(_))) {
+        let command = Command::start_restore(world, &folder, 0, true).unwrap();
+        end = run_calmly(world, &mut folder, command).1;
+    }
+    if end != RolloutDecision::Done {
         assert!(!world.could_continue(&folder), "a cluster with a majority was not finished");
-        world.begin_restore(&mut folder, true);
-        assert_eq!(apply_calmly(world, &mut folder).1, RolloutDecision::Done);
+        let command = Command::start_new_restore(world, &folder).unwrap();
+        assert_eq!(run_calmly(world, &mut folder, command).1, RolloutDecision::Done);
     }
     assert_eq!(apply_calmly(world, &mut folder), (Vec::new(), RolloutDecision::Done));
 }
@@ -289,10 +360,22 @@ fn observe_once(world: &mut World, folder: &Folder) -> ObservedCluster {
     observed
 }
 
-/// Runs one command while nothing fails. Returns its steps, and its last decision.
 fn apply_calmly(world: &mut World, folder: &mut Folder) -> (Vec<RolloutStep>, RolloutDecision) {
+    let command = Command::start(world, folder, 0).unwrap();
+    run_calmly(world, folder, command)
+}
+
+/// Runs one command while nothing fails. Returns its steps, and its last decision.
+fn run_calmly(
+    world: &mut World,
+    folder: &mut Folder,
+    mut command: Command,
+) -> (Vec<RolloutStep>, RolloutDecision) {
+    while command.is_stopping() {
+        assert!(world.prepare_restore(&mut command, folder));
+    }
+
     let mut random = SmallRng::seed_from_u64(0);
-    let mut command = Command::start(world, folder, 0).unwrap();
     let mut steps = Vec::new();
     loop {
         world.run(&mut random);

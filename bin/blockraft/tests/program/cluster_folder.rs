@@ -9,6 +9,7 @@ mod machines;
 mod plan;
 mod refusals;
 mod remote_command;
+mod restore;
 mod safe_defaults;
 
 use crate::cluster::{

@@ -1,15 +1,21 @@
-//! Checks, hashes and copies a cluster's genesis as a stream, because it may have any size.
+//! Checks, hashes and copies a cluster's genesis as a stream, because it may have any size. It
+//! comes from a genesis file, or from a backup.
 
 use alloy_primitives::{B256, Keccak256};
 use anyhow::{Context, ensure};
+use blockraft_bucket::{RemoteBackup, displayed_location, is_url};
 use blockraft_host::genesis_reader;
 use blockraft_input::DecompressingReader;
 use blockraft_options::production_genesis;
-use blockraft_storage::genesis_workspace;
+use blockraft_storage::{
+    genesis_workspace,
+    state_transfer::backup::{BackupReader, is_backup_file},
+};
+use blockraft_terminal::terminal_output::shell_quote;
 use std::{
     env,
     fs::File,
-    io::{self, BufReader, Read, Seek, Write},
+    io::{self, BufReader, BufWriter, Read, Seek, Write},
     path::{Path, PathBuf},
 };
 
@@ -71,6 +77,37 @@ impl GenesisFile {
         Self::from_file(path, file)
     }
 
+    /// Copies the genesis of a backup into a temporary file. Its chain exists, so only the checks
+    /// for production apply.
+    pub(crate) fn from_backup(location: &Path, is_development: bool) -> anyhow::Result<Self> {
+        let name = PathBuf::from(displayed_location(location));
+        let workspace = genesis_workspace(&env::temp_dir());
+        let mut backup = if is_url(location) {
+            RemoteBackup::find(location)?.into_reader(workspace.clone())?
+        } else {
+            BackupReader::open_in(location, workspace.clone())?
+        };
+        ensure!(
+            backup.genesis().is_some(),
+            "{} was saved by a release that did not include the genesis: give the chain's genesis file",
+            name.display()
+        );
+
+        let mut file =
+            tempfile::tempfile().context("cannot create a temporary file: set TMPDIR")?;
+        let mut output = BufWriter::new(&file);
+        backup.copy_genesis_file(&mut output, &env::temp_dir())?;
+        output.flush().context("cannot write a temporary file: set TMPDIR")?;
+        drop(output);
+
+        if !is_development {
+            file.rewind()?;
+            let parsed = genesis_reader::parse_genesis_file(&name, &mut file, workspace)?;
+            production_genesis::check(&parsed, "--development")?;
+        }
+        Self::from_file(&name, file)
+    }
+
     /// Returns whether the file at `path`, which may be a pipe, has the same content when unpacked.
     /// This file must not be compressed.
     pub(crate) fn has_content_of(&self, path: &Path) -> anyhow::Result<bool> {
@@ -96,6 +133,23 @@ impl GenesisFile {
         let hash = unpack_from_start(&file).and_then(hash_stream);
         let hash = hash.with_context(|| unreadable(path))?;
         Ok(Self { path: path.to_owned(), file, hash })
+    }
+}
+
+/// Returns whether an argument names a backup, and not a genesis file.
+pub(crate) fn is_backup(location: &Path) -> bool {
+    is_url(location) || location.is_dir() || (location.is_file() && is_backup_file(location))
+}
+
+/// Returns a backup as an argument of a printed command. One with a secret becomes `URL`.
+pub(crate) fn backup_argument(location: &Path) -> String {
+    let text = location.to_string_lossy();
+    if is_url(location) && text.contains(['?', '@']) {
+        "URL".to_owned()
+    } else if text.starts_with('-') {
+        shell_quote(Path::new(".").join(location))
+    } else {
+        shell_quote(location)
     }
 }
 

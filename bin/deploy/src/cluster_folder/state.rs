@@ -1,16 +1,18 @@
 //! `state.toml`, in which the program keeps what a description cannot say: the cluster's identity,
 //! its history, and the addresses that were found.
 
+use super::genesis_file::backup_argument;
 use crate::bundle::{BALANCER_ROLE, RAFT_PORT, RPC_PORT};
 use alloy_primitives::B256;
 use blockraft_host::network_names::HostName;
 use blockraft_primitives::NodeId;
 use blockraft_rollout::FolderRevision;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     ops::Not,
+    path::Path,
 };
 
 /// The content of `state.toml`.
@@ -39,8 +41,9 @@ pub(crate) struct FolderState {
     /// The members' `--cluster-name` since the last restore.
     pub(crate) cluster_name: Option<String>,
     pub(crate) restore: Option<PendingRestore>,
-    /// The argument of a `cluster restore` that has not ended, so that repeating it continues it.
-    pub(crate) unfinished_restore: Option<String>,
+    /// The restore that has begun this generation, until the members have its chain.
+    #[serde(default, deserialize_with = "read_unfinished_restore")]
+    pub(crate) unfinished_restore: Option<UnfinishedRestore>,
     /// The described members in the order of their ids, and then the balancers.
     pub(crate) machines: Vec<KnownMachine>,
     /// The machines that were described earlier. Their ids are never used again.
@@ -55,11 +58,53 @@ pub(crate) struct FolderState {
 #[serde(rename_all = "kebab-case", tag = "source")]
 pub(crate) enum PendingRestore {
     Survivors,
-    /// `location` is a URL, or a path on the member's machine.
+    /// The chain is staged on this member's machine.
     Backup {
         member: NodeId,
-        location: String,
     },
+}
+
+/// What a repeated `cluster restore` needs in order to finish an earlier one.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) struct UnfinishedRestore {
+    /// The arguments that decide the result, as they may be printed.
+    pub(crate) arguments: String,
+    /// A value that differs for another backup with the same argument.
+    pub(crate) backup_stamp: Option<String>,
+    /// The URL of exactly the restored backup, if that is in a bucket.
+    pub(crate) backup_url: Option<String>,
+    /// The last block of the restored chain.
+    pub(crate) block: Option<u64>,
+    /// The last block of the chain whose loss the operator has accepted.
+    pub(crate) earlier_head: Option<u64>,
+    /// The highest node id at the time of the restore. Release 0.9.0 did not record it.
+    pub(crate) last_member: Option<NodeId>,
+    /// Whether the cluster has yet to become the writer of its backups' prefix.
+    pub(crate) needs_take_over: bool,
+    pub(crate) protection: Option<KeptProtection>,
+}
+
+/// The keys, the public's groups and the allowlists that a restore keeps.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) struct KeptProtection {
+    /// The machine that had them.
+    pub(crate) host: HostName,
+    pub(crate) generation: u64,
+    /// Whether they are known to have every committed change.
+    pub(crate) is_complete: bool,
+    /// The output of `snapshot protection`, which has only hashes of the keys.
+    pub(crate) json: String,
+}
+
+/// The forms of [`UnfinishedRestore`] in `state.toml`.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum StoredUnfinishedRestore {
+    /// Release 0.9.0 stored only the backup, which is empty for a recovery.
+    Backup(String),
+    Record(Box<UnfinishedRestore>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,6 +181,12 @@ impl FolderState {
     }
 }
 
+impl KeptProtection {
+    pub(crate) fn value(&self) -> serde_json::Value {
+        serde_json::from_str(&self.json).unwrap_or_default()
+    }
+}
+
 impl KnownMachine {
     /// Returns the `host:port` that other machines dial.
     pub(crate) fn endpoint(&self, port: u16) -> String {
@@ -166,4 +217,16 @@ impl KnownMachine {
         let [raft, rpc] = [RAFT_PORT, RPC_PORT].map(|port| self.endpoint(port));
         format!("{}={raft}/{rpc}", self.id.unwrap_or_default())
     }
+}
+
+fn read_unfinished_restore<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<UnfinishedRestore>, D::Error> {
+    Ok(Some(match StoredUnfinishedRestore::deserialize(deserializer)? {
+        StoredUnfinishedRestore::Record(record) => *record,
+        StoredUnfinishedRestore::Backup(backup) => UnfinishedRestore {
+            arguments: if backup.is_empty() { backup } else { backup_argument(Path::new(&backup)) },
+            ..UnfinishedRestore::default()
+        },
+    }))
 }

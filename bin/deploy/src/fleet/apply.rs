@@ -4,7 +4,7 @@ use super::{
     health,
     machines::{Fleet, FleetMachine},
     plan::{self, Plan},
-    steps,
+    prefix, steps,
     wording::{
         describe_obstacle, describe_problem, describe_step, is_visible, member_name,
         remedy_for_failed_member,
@@ -64,6 +64,7 @@ pub(crate) fn run(args: &ClusterApplyArgs, format: OutputFormat) -> anyhow::Resu
     fleet.observe();
     fleet.ensure_newest_folder(args.overwrite)?;
     fleet.complete_inventory()?;
+    prefix::ensure_no_backups_before_founding(&mut fleet)?;
     plan::check_new_certificate(&fleet)?;
 
     if args.dry_run {
@@ -136,7 +137,6 @@ fn carry_out(
     }
 
     let state = &mut fleet.folder.inventory.state;
-    state.unfinished_restore = None;
     state.settled_id = state.highest_id();
     fleet.save()
 }

@@ -12,6 +12,7 @@ use blockraft_host::network_names::HostName;
 use blockraft_options::MEMBER_CERT_DAYS_DEFAULT;
 use blockraft_rollout::{
     ChainOrigin, FolderRevision, MachineRole, ObservedCluster, ObservedMachine, ObservedMembership,
+    ObservedRestore,
 };
 use std::{path::Path, thread};
 
@@ -21,6 +22,19 @@ pub(super) struct Fleet {
     pub(super) machines: Vec<FleetMachine>,
     pub(super) allows_pause: bool,
     pub(super) is_backup_settled: bool,
+    /// `None` unless the command is `cluster restore`.
+    pub(super) restore_run: Option<RestoreRun>,
+}
+
+/// The state of one run of `cluster restore`.
+#[derive(Default)]
+pub(super) struct RestoreRun {
+    /// Whether the operator has confirmed the restore that the folder records.
+    pub(super) is_confirmed: bool,
+    /// Whether the prefix may be taken from a cluster that runs on other machines.
+    pub(super) displaces_running_writer: bool,
+    /// The outcome of the attempt to take the prefix over.
+    pub(super) take_over: Option<Result<(), String>>,
 }
 
 pub(super) struct FleetMachine {
@@ -70,7 +84,13 @@ impl Fleet {
             }
         });
 
-        let mut fleet = Self { folder, machines, allows_pause: false, is_backup_settled: false };
+        let mut fleet = Self {
+            folder,
+            machines,
+            allows_pause: false,
+            is_backup_settled: false,
+            restore_run: None,
+        };
         fleet.reload()?;
         Ok(fleet)
     }
@@ -157,6 +177,7 @@ impl Fleet {
             machines: machines.collect(),
             membership: self.membership().map(|(_, membership)| membership.clone()),
             origin: self.origin(),
+            restore: self.observed_restore(),
             is_backup_settled: self.is_backup_settled,
             allows_pause: self.allows_pause,
         }
@@ -186,18 +207,33 @@ impl Fleet {
                 Some(id) if role == Some(DescribedRole::Replica) => MachineRole::Replica(id),
                 Some(id) => MachineRole::Voter(id),
             };
-            machine.bundle =
-                MachineBundle { installs_package: machine.bundle.installs_package, ..bundle };
+            machine.bundle = MachineBundle {
+                installs_package: machine.bundle.installs_package,
+                is_for_restore: self.restore_run.is_some(),
+                ..bundle
+            };
             true
         });
         Ok(())
+    }
+
+    fn observed_restore(&self) -> ObservedRestore {
+        let state = &self.folder.inventory.state;
+        let record = state.unfinished_restore.as_ref();
+        let run = self.restore_run.as_ref().filter(|run| run.is_confirmed);
+        ObservedRestore {
+            last_member: record.map(|it| it.last_member.unwrap_or_else(|| state.highest_id())),
+            is_confirmed: run.is_some(),
+            needs_take_over: run.is_some_and(|run| run.take_over.is_none())
+                && record.is_some_and(|record| record.needs_take_over),
+        }
     }
 
     fn origin(&self) -> ChainOrigin {
         let state = &self.folder.inventory.state;
         match (&state.restore, state.is_founded, state.may_found()) {
             (Some(PendingRestore::Survivors), ..) => ChainOrigin::Survivors,
-            (Some(PendingRestore::Backup { member, .. }), ..) => ChainOrigin::Backup(*member),
+            (Some(PendingRestore::Backup { member }), ..) => ChainOrigin::Backup(*member),
             (None, false, true) => ChainOrigin::Genesis,
             (None, true, false) => ChainOrigin::Members,
             // `install` may have founded a chain. Once it is seen, the planner has that recorded.

@@ -121,7 +121,8 @@ pub(super) fn print_warnings(fleet: &Fleet) -> Vec<String> {
     warnings
 }
 
-fn shortened_retentions(report: &MachineReport) -> Vec<String> {
+/// Returns the changes of a machine's options that delete data, as text.
+pub(super) fn shortened_retentions(report: &MachineReport) -> Vec<String> {
     match &report.review {
         _ if report.state.is_held_back => Vec::new(),
         Some(review) => review.shortened_retentions.clone(),

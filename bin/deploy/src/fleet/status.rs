@@ -47,6 +47,9 @@ pub(crate) fn run(args: &ClusterFolderArgs, format: OutputFormat) -> anyhow::Res
     let dir = shell_quote(&args.dir);
     let verdict = match (fleet.ensure_newest_folder(false), fleet.observed().decide()) {
         (Err(error), _) => Some(error.to_string()),
+        (_, RolloutDecision::Stop(obstacle @ RolloutObstacle::InterruptedRestore(_))) => {
+            Some(describe_obstacle(&fleet, &obstacle))
+        }
         _ if matches_description(&fleet) => None,
         _ if let Some(advice) = describe_failed_member(&fleet) => Some(advice),
         (_, RolloutDecision::Done) if rows.iter().all(|row| row.current) => Some(format!(

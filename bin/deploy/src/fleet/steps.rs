@@ -3,25 +3,21 @@
 use super::{
     backup_download::download_backup,
     machines::{Fleet, in_parallel},
+    prefix,
     session::say,
     ssh,
 };
 use crate::{
-    bucket_access::BucketAccess,
     bundle::{INSTALLED_MACHINE_FILE, RAFT_PORT, RPC_PORT},
-    cluster_folder::{ClusterFolder, DescribedRole, KnownMachine, PendingRestore},
-    protocol::{BackupSource, MachineRequest, UPLOADED_GENESIS},
+    cluster_folder::{DescribedRole, KnownMachine, PendingRestore},
+    protocol::{MachineRequest, RestoreRequest, UPLOADED_GENESIS},
 };
 use anyhow::Context;
 use blockraft_node::{membership::MembershipCommand, unix_now_seconds};
-use blockraft_options::BucketUrl;
 use blockraft_rollout::RolloutStep;
 use blockraft_storage::create_dirs_durably;
 use blockraft_terminal::terminal_output;
-use std::{
-    env,
-    io::{self, Write},
-};
+use std::io::{self, Write};
 
 /// A former machine may be gone for good, and must not hold up every later command.
 const FORMER_CONNECT_SECONDS: u32 = 2;
@@ -77,6 +73,8 @@ pub(super) fn take(fleet: &mut Fleet, step: RolloutStep) -> anyhow::Result<()> {
         }
         RolloutStep::SaveBackup(index) => return save_backup(fleet, index),
         RolloutStep::Seed(index) => return seed(fleet, index),
+        RolloutStep::TakeOverPrefix(index) => return prefix::take_over(fleet, index),
+        RolloutStep::EndRestore => return end_restore(fleet),
     };
     fleet.machines[index].request(&request).map(drop)
 }
@@ -137,24 +135,6 @@ pub(super) fn upload_genesis(fleet: &Fleet, index: usize) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Returns a backup with its credentials. Those of this process count if the description has none,
-/// or if they have a key and the backup is in another bucket than the description's.
-pub(super) fn backup_source(
-    folder: &ClusterFolder,
-    location: &str,
-) -> anyhow::Result<BackupSource> {
-    let bucket_of = |url: &str| url.parse::<BucketUrl>().ok().map(|url| url.bucket);
-    let Some(bucket) = bucket_of(location) else {
-        return Ok(BackupSource { location: location.to_owned(), access: BucketAccess::default() });
-    };
-
-    let scheduled = folder.inventory.description.backup.as_ref().and_then(|it| bucket_of(&it.url));
-    let prefers_own = env::var_os("AWS_ACCESS_KEY_ID").is_some() && scheduled != Some(bucket);
-    let described = folder.bucket_access()?.filter(|_| !prefers_own);
-    let access = described.map_or_else(BucketAccess::from_environment, Ok)?;
-    Ok(BackupSource { location: location.to_owned(), access })
-}
-
 fn membership_request(fleet: &Fleet, command: MembershipCommand) -> (usize, MachineRequest) {
     let (index, _) = fleet.membership().expect("the planner changes members only under a leader");
     (index, MachineRequest::Members(command))
@@ -178,24 +158,27 @@ fn save_backup(fleet: &mut Fleet, index: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn end_restore(fleet: &mut Fleet) -> anyhow::Result<()> {
+    let record = fleet.folder.inventory.state.unfinished_restore.as_ref();
+    // A restore reports that itself, as its error.
+    if fleet.restore_run.is_none() && record.is_some_and(|record| record.needs_take_over) {
+        terminal_output::print_warning(&prefix::take_over_advice(fleet));
+    }
+    fleet.folder.inventory.state.unfinished_restore = None;
+    fleet.save()
+}
+
 fn seed(fleet: &mut Fleet, index: usize) -> anyhow::Result<()> {
-    upload_genesis(fleet, index)?;
     let state = &fleet.folder.inventory.state;
-    let backup = match &state.restore {
-        Some(PendingRestore::Backup { location, .. }) => {
-            Some(backup_source(&fleet.folder, location)?)
-        }
-        Some(PendingRestore::Survivors) | None => None,
-    };
+    let is_recovery = state.restore == Some(PendingRestore::Survivors);
     let cluster_name = state.cluster_name.clone().context("the restore has named no cluster")?;
     let machine = &mut fleet.machines[index];
-    let member = machine.known.to_argument();
-    machine.request(&MachineRequest::Seed {
-        bundle: machine.bundle.clone(),
-        member,
+    let bundle = machine.bundle.clone();
+    machine.request(&MachineRequest::Restore(RestoreRequest::Seed {
+        bundle,
         cluster_name,
-        backup,
-    })?;
+        is_recovery,
+    }))?;
 
     let inventory = &mut fleet.folder.inventory;
     inventory.state.restore = None;

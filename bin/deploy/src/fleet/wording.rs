@@ -1,6 +1,7 @@
 //! The planner's steps and obstacles as text.
 
 use super::{
+    interrupted_restore::describe_interrupted_restore,
     machines::{Fleet, FleetMachine},
     session::Disconnection,
 };
@@ -14,6 +15,12 @@ pub(super) fn describe_step(fleet: &Fleet, step: RolloutStep) -> String {
         RolloutStep::RecordFounding => {
             return "note in the folder that the chain exists".to_owned();
         }
+        RolloutStep::EndRestore => {
+            return "note in the folder that the restore has ended".to_owned();
+        }
+        RolloutStep::TakeOverPrefix(index) => {
+            (index, "take the prefix of the backups over".to_owned())
+        }
         RolloutStep::Install(index) => {
             (index, installation_parts(&fleet.machines[index]).join("; "))
         }
@@ -22,7 +29,7 @@ pub(super) fn describe_step(fleet: &Fleet, step: RolloutStep) -> String {
         RolloutStep::Seed(index) if fleet.observed().origin == ChainOrigin::Survivors => {
             (index, "continue the chain from its log".to_owned())
         }
-        RolloutStep::Seed(index) => (index, "restore the backup".to_owned()),
+        RolloutStep::Seed(index) => (index, "put the restored chain in place".to_owned()),
         RolloutStep::UpdateFirewall(index) => (index, "update the firewall".to_owned()),
         RolloutStep::RecordDeparture(index) => (index, "end its access".to_owned()),
         RolloutStep::SetAside(index) => (index, "set its earlier data aside".to_owned()),
@@ -101,7 +108,7 @@ fn machine_name(fleet: &Fleet, machine: &FleetMachine) -> String {
 pub(super) fn is_visible(fleet: &Fleet, step: RolloutStep) -> bool {
     let report = |index: usize| fleet.machines[index].report.as_ref();
     match step {
-        RolloutStep::RecordFounding => false,
+        RolloutStep::RecordFounding | RolloutStep::EndRestore => false,
         RolloutStep::UpdateFirewall(index) => {
             report(index).is_some_and(|report| report.changes_firewall)
         }
@@ -149,6 +156,9 @@ pub(super) fn describe_obstacle(fleet: &Fleet, obstacle: &RolloutObstacle) -> St
              machine that has it, or run `blockraft cluster restore --dir {dir} BACKUP`. If this \
              cluster has never run, begin again with `blockraft cluster init` and another --dir"
         ),
+        RolloutObstacle::InterruptedRestore(restore) => {
+            describe_interrupted_restore(fleet, *restore)
+        }
         RolloutObstacle::UnknownMember(id) => format!(
             "the cluster has a node {id}, which cluster.toml lacks: describe its machine with \
              `id = {id}`, or run `blockraft cluster run --dir {dir} member remove {id}`"

@@ -6,7 +6,7 @@ use super::{
     inspection::{self, Inspection},
     install,
     member::LocalMember,
-    operator, package,
+    operator, package, present_chain, restored_chain,
     services::remove_if_exists,
     settings_check::BucketCheck,
     system,
@@ -14,15 +14,15 @@ use super::{
 use crate::{
     bundle::{CONFIG_DIR, GENESIS_FILE, IDENTITY_FILE, MachineBundle, installed_datadir},
     protocol::{
-        BackupSource, MachineReport, MachineRequest, MachineResponse, PROTOCOL_VERSION,
-        UPLOADED_BACKUP_DIR, UPLOADED_GENESIS,
+        MachineReport, MachineRequest, MachineResponse, PROTOCOL_VERSION, RESTORE_MARK_FILE,
+        RestoreRequest, UPLOADED_BACKUP_DIR, UPLOADED_GENESIS,
     },
 };
 use alloy_primitives::B256;
 use anyhow::ensure;
 use blockraft_rollout::MachineData;
 use blockraft_terminal::terminal_output;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::{
     fs::File,
     path::{Path, PathBuf},
@@ -58,6 +58,10 @@ pub(super) fn serve() -> anyhow::Result<()> {
             Err(error) => MachineResponse::Failed(format!("{error:#}")),
         });
     }
+    // An uploaded backup serves one command, which has held the lock.
+    if agent.lock.is_some() {
+        remove_if_exists(&installed_datadir().join(UPLOADED_BACKUP_DIR))?;
+    }
     Ok(())
 }
 
@@ -75,12 +79,13 @@ impl Agent {
         match request {
             MachineRequest::Lock => self.lock = Some(system::lock_machine(LOCK_WAIT, &say)?),
             MachineRequest::Observe { bundle, reads_log } => {
-                let report = self.observe(bundle, reads_log).unwrap_or_else(|error| {
+                let mut report = self.observe(bundle, reads_log).unwrap_or_else(|error| {
                     let mut report =
                         MachineReport { refusal: Some(format!("{error:#}")), ..Default::default() };
                     report.state.refuses = true;
                     report
                 });
+                report.knows_restore_requests = true;
                 return Ok(serde_json::to_value(report)?);
             }
             MachineRequest::InstallPackage(bundle) => {
@@ -96,28 +101,60 @@ impl Agent {
             MachineRequest::MeasureDisk => {
                 return Ok(serde_json::to_value(data::disk_usage(&installed_datadir())?)?);
             }
-            MachineRequest::VerifyBackup(backup) => {
-                return data::verify_backup(&backup, &genesis_path(), &say);
-            }
-            MachineRequest::Seed { bundle, member, cluster_name, backup } => {
-                self.seed(&bundle, &member, &cluster_name, backup.as_ref())?;
-            }
+            MachineRequest::Restore(request) => return self.handle_restore(request),
             MachineRequest::Install { bundle, allows_pause } => {
                 let inspection = Inspection::new(&bundle, &self.member)?;
                 inspection.ensure_installable()?;
                 install::install(&inspection, &genesis_path(), allows_pause, &say)?;
                 remove_if_exists(Path::new(UPLOADED_GENESIS))?;
-                remove_if_exists(&installed_datadir().join(UPLOADED_BACKUP_DIR))?;
+                restored_chain::discard_staged()?;
             }
             MachineRequest::Members(command) => self.member.change_members(command)?,
         }
         Ok(Value::Null)
     }
 
+    fn handle_restore(&self, request: RestoreRequest) -> anyhow::Result<Value> {
+        Ok(match request {
+            RestoreRequest::ReadChain => json!(present_chain::read(&self.member, &say)?),
+            RestoreRequest::CountLaterBlocks(after) => {
+                present_chain::count_later_blocks(&self.member, after, &say)?
+            }
+            RestoreRequest::SaveChain => json!(present_chain::save_backup(&self.member, &say)?),
+            RestoreRequest::Verify { backup, target } => {
+                restored_chain::verify(&backup, target, &genesis_path(), &say)?
+            }
+            RestoreRequest::Stop(arguments) => {
+                if let Some(installed) = inspection::installed_identity()? {
+                    data::stop_for_restore(&installed, &arguments)?;
+                }
+                Value::Null
+            }
+            RestoreRequest::Stage(order) => {
+                json!(restored_chain::stage(&order, &genesis_path(), &say)?)
+            }
+            RestoreRequest::SaveLaterTransactions(after) => {
+                present_chain::save_later_transactions(after, &say)?
+            }
+            RestoreRequest::Seed { bundle, cluster_name, is_recovery } => {
+                self.seed(&bundle, &cluster_name, is_recovery)?;
+                Value::Null
+            }
+            RestoreRequest::ListPrefix(prefix) => restored_chain::list_prefix(&prefix)?,
+            RestoreRequest::Probe(probe) => json!(probe.responding_members()),
+            RestoreRequest::TakeOverPrefix { prefix, from } => {
+                restored_chain::take_over_prefix(&prefix, from.as_deref())?;
+                Value::Null
+            }
+        })
+    }
+
     fn observe(&mut self, bundle: MachineBundle, reads_log: bool) -> anyhow::Result<MachineReport> {
         let inspection = Inspection::new(&bundle, &self.member)?;
         let mut report = inspection.report()?;
+        report.stopped_by_restore = data::restore_mark()?;
         let state = &mut report.state;
+        state.is_stopped_for_restore = report.stopped_by_restore.is_some();
 
         let installed = inspection.installed.as_ref();
         if let Some(installed) = installed.filter(|it| it.role() == inspection.identity.role())
@@ -125,7 +162,7 @@ impl Agent {
             && !state.is_running
         {
             // A damaged directory is no survivor.
-            let end = data::log_end().unwrap_or_else(|error| {
+            let end = restored_chain::log_end().unwrap_or_else(|error| {
                 say(&format!("warning: the data cannot be read: {error:#}"));
                 None
             });
@@ -163,23 +200,29 @@ impl Agent {
     fn seed(
         &self,
         bundle: &MachineBundle,
-        member: &str,
         cluster_name: &str,
-        backup: Option<&BackupSource>,
+        is_recovery: bool,
     ) -> anyhow::Result<()> {
         ensure!(self.member.status().is_none(), "the member is still running");
-        if let Some(backup) = backup {
-            self.set_aside(bundle)?;
-            return data::restore_backup(backup, &genesis_path(), member, cluster_name, &say);
+        if is_recovery {
+            restored_chain::recover(cluster_name, &say)?;
+            return take_identity(&Inspection::new(bundle, &self.member)?);
         }
-        data::recover(cluster_name, &say)?;
-        take_identity(&Inspection::new(bundle, &self.member)?)
+
+        let is_in_place = Inspection::new(bundle, &self.member)?.data()? == MachineData::Own;
+        ensure!(
+            is_in_place || restored_chain::is_staged(cluster_name),
+            "the restored chain is gone"
+        );
+        self.set_aside(bundle)?;
+        restored_chain::move_into_place(cluster_name)
     }
 }
 
 fn take_identity(inspection: &Inspection<'_>) -> anyhow::Result<()> {
     install::record_revision(inspection)?;
     install::forget_previous(inspection)?;
+    remove_if_exists(Path::new(RESTORE_MARK_FILE))?;
     inspection.file(IDENTITY_FILE).update()
 }
 

@@ -1,22 +1,15 @@
-//! Sets a machine's data aside, and gives it the chain of a restored cluster. Nothing here deletes
-//! a chain.
+//! Stops a machine's member, and sets its data aside. Nothing here deletes a chain.
 
-use super::{
-    services::Service,
-    system::{self, Say},
-};
+use super::{files, services::Service, system::Say};
 use crate::{
     bundle::{MachineIdentity, installed_datadir},
-    protocol::{BackupSource, BackupStatus, DataDiskUsage},
+    protocol::{BackupStatus, DataDiskUsage, RESTORE_MARK_FILE},
 };
 use anyhow::{Context, ensure};
 use blockraft_storage::{
-    MarkerFile, create_dirs_durably, datadir_has_chain, disk_space, rename_durably,
+    MarkerFile, create_dirs_durably, disk_space, rename_durably, write_file_durably,
 };
-use serde_json::Value;
-use std::{
-    env, ffi::OsString, fs, io::ErrorKind, os::unix::fs::MetadataExt, path::Path, process::Command,
-};
+use std::{ffi::OsString, fs, io::ErrorKind, os::unix::fs::MetadataExt, path::Path};
 
 /// The beginning of the names in the data directory that are not the member's data. They are
 /// inside it, because it may be a disk of its own.
@@ -63,6 +56,19 @@ pub(super) fn stop_services(installed: &MachineIdentity) -> anyhow::Result<()> {
     Service::of_machine(installed.node_id().is_some()).iter().rev().try_for_each(|it| it.disable())
 }
 
+/// Stops the services, with a mark that keeps `cluster apply` from starting them again.
+pub(super) fn stop_for_restore(installed: &MachineIdentity, arguments: &str) -> anyhow::Result<()> {
+    files::create_records_dir()?;
+    write_file_durably(Path::new(RESTORE_MARK_FILE), arguments.as_bytes())?;
+    stop_services(installed)
+}
+
+/// Returns the arguments of the restore that has stopped the services.
+pub(super) fn restore_mark() -> anyhow::Result<Option<String>> {
+    let mark = files::read_if_exists(Path::new(RESTORE_MARK_FILE))?;
+    Ok(mark.map(|text| String::from_utf8_lossy(&text).into_owned()))
+}
+
 /// Moves the data into a folder that is named after its owner, so that a repetition continues it.
 pub(super) fn set_aside(owner: &MachineIdentity, say: Say<'_>) -> anyhow::Result<()> {
     let datadir = installed_datadir();
@@ -88,85 +94,9 @@ pub(super) fn set_aside(owner: &MachineIdentity, say: Say<'_>) -> anyhow::Result
     Ok(())
 }
 
-/// Returns the term and the index of the stopped member's last log entry, if it has a chain.
-pub(super) fn log_end() -> anyhow::Result<Option<(u64, u64)>> {
-    if !datadir_has_chain(&installed_datadir()) {
-        return Ok(None);
-    }
-    let summary =
-        json_of(own_command(&["recover"])?.arg("--datadir").arg(installed_datadir()), &|_| {})?;
-    let last = &summary["lastLogEntry"];
-    Ok(last["term"].as_u64().zip(last["index"].as_u64().filter(|index| *index > 0)))
-}
-
 /// Returns what the member knows of its scheduled backups.
 pub(super) fn backup_status() -> Option<BackupStatus> {
     MarkerFile::BackupStatus.read(&installed_datadir())
-}
-
-/// Checks that a backup restores, and that it has this genesis.
-pub(super) fn verify_backup(
-    backup: &BackupSource,
-    genesis: &Path,
-    say: Say<'_>,
-) -> anyhow::Result<Value> {
-    let mut verify = own_command(&["snapshot", "verify"])?;
-    verify.arg("--genesis").arg(genesis).args(["--", &backup.location]);
-    let _authority = backup.access.lend_to(&mut verify)?;
-    json_of(&mut verify, say)
-}
-
-pub(super) fn restore_backup(
-    backup: &BackupSource,
-    genesis: &Path,
-    member: &str,
-    cluster_name: &str,
-    say: Say<'_>,
-) -> anyhow::Result<()> {
-    let mut restore =
-        own_command(&["snapshot", "restore", "--member", member, "--cluster-name", cluster_name])?;
-    restore.arg("--genesis").arg(genesis).arg("--datadir").arg(installed_datadir());
-    let _authority = backup.access.lend_to(&mut restore)?;
-    let restored = json_of(restore.args(["--", &backup.location]), say)?;
-
-    let keys = restored["keys"].as_array().into_iter().flatten();
-    let keys = keys.filter_map(Value::as_str).collect::<Vec<_>>().join(", ");
-    if !keys.is_empty() {
-        say(&format!(
-            "warning: the backup's keys work again: {keys}. If one has been revoked since, run \
-             `blockraft cluster run --dir FOLDER key revoke NAME`"
-        ));
-    }
-    Ok(())
-}
-
-/// Makes the stopped member the only one of a new cluster.
-pub(super) fn recover(cluster_name: &str, say: Say<'_>) -> anyhow::Result<()> {
-    let mut recover =
-        own_command(&["recover", "--force-new-cluster", "--cluster-name", cluster_name])?;
-    json_of(recover.arg("--datadir").arg(installed_datadir()), say).map(drop)
-}
-
-fn own_command(arguments: &[&str]) -> anyhow::Result<Command> {
-    let mut command = system::command(&env::current_exe()?.to_string_lossy(), arguments);
-    command.args(["--output", "json"]);
-    Ok(command)
-}
-
-fn json_of(command: &mut Command, say: Say<'_>) -> anyhow::Result<Value> {
-    let error_in =
-        |line: &str| Some(serde_json::from_str::<Value>(line).ok()?["error"].as_str()?.to_owned());
-    let progress = |line: &str| {
-        if error_in(line).is_none() {
-            say(line);
-        }
-    };
-    match system::output_of(command, &progress) {
-        Ok(output) => Ok(serde_json::from_str(&output)?),
-        Err(error) => {
-            Err(error.to_string().lines().find_map(error_in).map_or(error, anyhow::Error::msg))
-        }
-    }
 }
 
 #[cfg(test)]

@@ -164,7 +164,7 @@ impl<'a> Inspection<'a> {
         https::check_new_certificate(self)?;
         if self.missing_packages.is_empty() {
             settings_check::check_files(&self.files)?;
-            if let Some(url) = self.changed_bucket()? {
+            if let Some(url) = self.changed_bucket()?.filter(|_| !self.bundle.is_for_restore) {
                 let datadir = self.is_member_ready().then(installed_datadir);
                 settings_check::check_bucket(&url, self.bundle, bucket, datadir.as_deref())?;
             }
@@ -274,6 +274,7 @@ impl<'a> Inspection<'a> {
                 || (data == MachineData::Own && self.is_waiting()),
             is_catching_up: progress.is_some(),
             is_serving: unready_reasons.is_empty(),
+            is_stopped_for_restore: false,
             log_end: None,
         };
         let node = self.status.as_ref().and_then(|_| self.member.node_status());
@@ -300,6 +301,7 @@ impl<'a> Inspection<'a> {
             client_problem,
             has_failed,
             review: Some(review::review(self)?),
+            ..MachineReport::default()
         })
     }
 

@@ -191,12 +191,12 @@ impl LocalMember {
         })?
     }
 
-    fn within<T>(&self, wait: Duration, request: impl Future<Output = T>) -> Option<T> {
+    pub(super) fn within<T>(&self, wait: Duration, request: impl Future<Output = T>) -> Option<T> {
         self.runtime.block_on(async { timeout(wait, request).await.ok() })
     }
 }
 
-fn local_endpoint(scheme: &str, port: u16) -> RpcEndpoint {
+pub(super) fn local_endpoint(scheme: &str, port: u16) -> RpcEndpoint {
     RpcEndpoint::without_certificate_check(&format!("{scheme}://127.0.0.1:{port}"))
         .expect("the address is valid")
 }

@@ -1,9 +1,12 @@
 //! A model of machines, of Raft and of the folder. It carries steps out without judging them, as
 //! far as a real machine would, and asserts the conditions that the planner must keep.
 
+mod restore;
+
 use crate::{
     ChainOrigin, FolderRevision, MachineData, MachineRole, ObservedCluster, ObservedMachine,
-    ObservedMember, ObservedMembership, ObservedState, RolloutDecision, RolloutStep,
+    ObservedMember, ObservedMembership, ObservedRestore, ObservedState, RolloutDecision,
+    RolloutStep,
 };
 use rand::{RngExt, rngs::SmallRng};
 use std::{
@@ -28,6 +31,10 @@ pub(super) struct Folder {
     pub(super) is_founded: bool,
     generation: u64,
     restore: Option<ChainOrigin>,
+    /// The last node id of an unfinished restore, and whether that restore has a backup.
+    unfinished_restore: Option<(u64, bool)>,
+    /// The members that the last restore has taken out of the folder.
+    dropped: Vec<Member>,
     revision: FolderRevision,
 }
 
@@ -38,12 +45,16 @@ pub(super) struct Member {
     pub(super) is_voter: bool,
 }
 
-/// A running `cluster apply`.
+/// A running `cluster apply` or `cluster restore`.
 pub(super) struct Command {
     operator: usize,
     /// The hosts to which it is connected.
     sessions: BTreeSet<usize>,
     has_backup: bool,
+    is_restore: bool,
+    /// For a restore that has not begun its generation yet, whether it has a backup.
+    stopping: Option<bool>,
+    needs_take_over: bool,
     wait_count: u32,
     /// The last observation, on which its next step rests.
     seen: RefCell<Option<ObservedCluster>>,
@@ -57,6 +68,8 @@ pub(super) struct World {
     /// The id of the newest generation's leader.
     pub(super) leader: Option<u64>,
     log_end: u64,
+    /// The generation that may save backups.
+    prefix_writer: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -70,6 +83,7 @@ pub(super) struct Host {
     /// The settings, the release, and whether it may found a chain.
     installed: Option<(u32, u32, bool)>,
     is_enabled: bool,
+    is_stopped_for_restore: bool,
     /// The end of the log; `None` for an empty data directory.
     data: Option<u64>,
     /// The number of rounds until the member has caught up.
@@ -87,6 +101,7 @@ impl Default for Host {
             identity: None,
             installed: None,
             is_enabled: false,
+            is_stopped_for_restore: false,
             data: None,
             lag: 0,
             admitted: BTreeSet::new(),
@@ -109,6 +124,8 @@ impl Folder {
             is_founded: false,
             generation: 0,
             restore: None,
+            unfinished_restore: None,
+            dropped: Vec::new(),
             revision: FolderRevision::default(),
         }
     }
@@ -158,7 +175,16 @@ impl Command {
         for host in &sessions {
             world.hosts[*host].locked_by = Some(operator);
         }
-        Some(Self { operator, sessions, has_backup: false, wait_count: 0, seen: None.into() })
+        Some(Self {
+            operator,
+            sessions,
+            has_backup: false,
+            is_restore: false,
+            stopping: None,
+            needs_take_over: false,
+            wait_count: 0,
+            seen: None.into(),
+        })
     }
 }
 
@@ -189,6 +215,11 @@ impl World {
             machines,
             membership: self.membership().filter(|_| knows_leader),
             origin: folder.restore.unwrap_or(origin),
+            restore: ObservedRestore {
+                last_member: folder.unfinished_restore.map(|(id, _)| id),
+                is_confirmed: command.is_restore,
+                needs_take_over: command.needs_take_over,
+            },
             is_backup_settled: command.has_backup || folder.generation > 0,
             allows_pause: true,
         };
@@ -219,6 +250,8 @@ impl World {
             RolloutDecision::Stop(_) => false,
             RolloutDecision::Done => {
                 self.assert_matches(folder);
+                let is_writer = self.prefix_writer == folder.generation;
+                assert!(!command.is_restore || is_writer, "a restore leaves its prefix");
                 false
             }
         }
@@ -282,35 +315,6 @@ impl World {
         }
     }
 
-    /// Does what `cluster restore` does before the planner takes over.
-    pub(super) fn begin_restore(&mut self, folder: &mut Folder, has_backup: bool) {
-        let members: Vec<_> =
-            folder.members.iter().copied().filter(|it| self.responds(it.host)).collect();
-        let hosts = || members.iter().map(|member| &self.hosts[member.host]);
-        let is_refused =
-            hosts().any(|host| host.locked_by.is_some() || self.is_newer(host, folder));
-        let Some(first) = members.iter().find(|member| member.is_voter).filter(|_| !is_refused)
-        else {
-            return;
-        };
-        if !has_backup && self.leader.is_some() {
-            return;
-        }
-
-        let origin =
-            if has_backup { ChainOrigin::Backup(first.id) } else { ChainOrigin::Survivors };
-        for former in folder.admitted() {
-            if self.responds(former) && members.iter().all(|member| member.host != former) {
-                self.hosts[former].is_enabled = false;
-            }
-        }
-        folder.edit(|folder| {
-            (folder.members, folder.leaving) = (members.clone(), Vec::new());
-            (folder.generation, folder.is_founded, folder.restore) =
-                (folder.generation + 1, true, Some(origin));
-        });
-    }
-
     /// Does what `--overwrite` does.
     pub(super) fn overwrite_with(&self, folder: &mut Folder) {
         let seen = self.hosts.iter().filter_map(|host| host.revision.as_ref());
@@ -344,6 +348,16 @@ impl World {
         let index = match step {
             RolloutStep::RecordFounding => {
                 folder.edit(|folder| folder.is_founded = true);
+                return true;
+            }
+            RolloutStep::EndRestore => {
+                folder.edit(|folder| folder.unfinished_restore = None);
+                return true;
+            }
+            RolloutStep::TakeOverPrefix(_) => {
+                assert!(command.is_restore, "only a restore takes a prefix over");
+                self.prefix_writer = folder.generation;
+                command.needs_take_over = false;
                 return true;
             }
             RolloutStep::InstallPackage(index)
@@ -385,10 +399,11 @@ impl World {
         let own = (member.id, folder.generation);
         match step {
             RolloutStep::StopServices(_) => {
-                assert!(folder.restore.is_some(), "only a restore stops members");
+                assert!(command.is_restore, "only a restore stops members");
                 self.hosts[member.host].is_enabled = false;
             }
             RolloutStep::Seed(_) => {
+                assert!(command.is_restore, "only a restore replaces a chain");
                 let survivors = folder.members.iter().map(|it| (it, &self.hosts[it.host]));
                 let survivors =
                     survivors.filter(|(it, host)| host.identity.is_some_and(|(id, _)| id == it.id));
@@ -410,6 +425,7 @@ impl World {
                 self.log_end += 1;
                 let host = &mut self.hosts[member.host];
                 (host.identity, host.data, host.installed) = (Some(own), Some(self.log_end), None);
+                host.is_stopped_for_restore = false;
                 folder
                     .edit(|folder| (folder.restore, folder.members[index].is_voter) = (None, true));
             }
@@ -423,6 +439,7 @@ impl World {
                 let host = &mut self.hosts[member.host];
                 (host.identity, host.data, host.installed, host.is_enabled) =
                     (Some(own), None, None, false);
+                host.is_stopped_for_restore = false;
             }
             RolloutStep::SaveBackup(_) => command.has_backup = true,
             RolloutStep::Install(_) => self.install(&seen, index, folder),
@@ -438,6 +455,7 @@ impl World {
         let member = folder.members[index];
         let state = seen.machines[index].state.as_ref().unwrap();
         let host = &mut self.hosts[member.host];
+        assert!(!host.is_stopped_for_restore, "a member starts while a restore holds it");
         assert!(!folder.has_mistake, "unchecked settings are installed");
         assert!(
             host.identity.is_none_or(|it| it == (member.id, folder.generation)),
@@ -550,6 +568,7 @@ impl World {
                 && host.installed.is_some_and(|it| it.1 != folder.release),
             needs_restart: is_running && differs,
             is_running,
+            is_stopped_for_restore: host.is_stopped_for_restore,
             is_catching_up: is_following && host.lag > 0,
             is_serving: is_following && host.lag == 0,
             log_end: log_end.map(|((_, generation), end)| (generation, 1, end)),
@@ -561,6 +580,7 @@ impl World {
         let described = folder.members.iter().map(|member| (member.id, member.is_voter));
         assert_eq!(self.chains[&folder.generation], described.collect(), "the members differ");
         assert!(folder.leaving.is_empty());
+        assert_eq!(folder.unfinished_restore, None);
         for member in &folder.members {
             let host = &self.hosts[member.host];
             assert_eq!(host.installed, Some(folder.wanted()));

@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 use std::{fs, os::unix::fs::PermissionsExt, process::Command};
 
 /// Notes its arguments in `reached`. It responds to every request with `HOST.json`, or to an
-/// installation with `HOST.failure`. Without the former, it fails with `HOST.error`.
+/// installation with `HOST.failure`. Without the former, it fails with `HOST.error`. It notes the
+/// requests in `requests`, and responds to one of a restore with `NAME.response`, if any.
 const SSH: &str = r#"#!/bin/sh
 echo "$*" >>reached
 while [ "$1" != -- ]; do shift; done
@@ -17,8 +18,11 @@ case "$3" in *"snapshot save"*) echo blockraft-output; echo damaged; exit ;; *"m
 read -r report <"$2.json"
 echo '{"Hello":1}'
 while read -r request; do
+    printf '%s\n' "$request" >>requests
+    name=${request#'{"Restore":'}; name=${name#*'"'}; name=${name%%'"'*}
     case "$request" in
         '') ;;
+        '{"Restore"'*) response="{\"Done\":$report}"; [ ! -f "$name.response" ] || read -r response <"$name.response"; printf '%s\n' "$response" ;;
         '{"Install"'*) read -r reason <"$2.failure"; echo "{\"Failed\":\"$reason\"}" ;;
         *) echo "{\"Done\":$report}" ;;
     esac
@@ -32,7 +36,8 @@ impl Workplace {
 
     pub(super) fn report_new_machines(&self, hosts: &[&str]) {
         for host in hosts {
-            self.report(host, &json!({ "state": { "needs_install": true, "lacks_chain": true } }));
+            let state = json!({ "needs_install": true, "lacks_chain": true });
+            self.report(host, &json!({ "state": state, "knows_restore_requests": true }));
         }
     }
 
@@ -57,6 +62,7 @@ pub(super) fn working_member() -> Value {
     let voter = json!({ "is_voter": true, "is_ready": true });
     json!({
         "state": { "data": "Own", "is_running": true, "is_serving": true },
+        "knows_restore_requests": true,
         "membership": { "term": 1, "leader": 1, "members": { "1": voter, "2": voter, "3": voter } },
     })
 }
@@ -190,55 +196,4 @@ fn upgrade_ends_if_its_backup_is_damaged() {
     let text = place.run_with_machines("cluster apply --dir prod --package genesis.json", 1);
     assert_contains(&text, "it has arrived damaged");
     assert_eq!(fs::read_dir(place.path("prod/backups")).unwrap().count(), 0);
-}
-
-#[test]
-fn restore_leaves_out_no_machine_that_is_alive() {
-    let place = working_cluster();
-    let state = place.read("prod/state.toml");
-    fs::remove_file(place.path("node3.json")).unwrap();
-    for (error, cause) in [
-        ("No route to host", "the member on node3 works"),
-        ("Host key verification failed.", "check the machine's host key"),
-        ("sudo: a password is required", "needs no password"),
-    ] {
-        fs::write(place.path("node3.error"), error).unwrap();
-        let text =
-            place.run_with_machines("cluster restore --dir prod --yes s3://backups/chain", 1);
-        assert_contains(&text, cause);
-    }
-    assert_eq!(place.read("prod/state.toml"), state);
-}
-
-#[test]
-fn restore_warns_of_a_disk_without_room_before_it_asks() {
-    let place = working_cluster();
-    for (host, free_bytes) in [("node1", 9_000_000), ("node2", 4_000_000)] {
-        let mut report = working_member();
-        report["free_bytes"] = json!(free_bytes);
-        report["data_bytes"] = json!(5_000_000);
-        place.report(host, &report);
-    }
-
-    let text = place.run_with_machines("cluster restore --dir prod s3://backups/chain", 1);
-    assert_contains(&text, "node2 has 4 MB free");
-    assert_eq!(text.matches("MB free").count(), 1, "{text}");
-    assert_contains(&text, "revoked since the backup work again");
-    assert_contains(&text, "nothing was changed");
-}
-
-#[test]
-fn repeated_restore_keeps_the_chain_that_it_has_restored() {
-    let place = working_cluster();
-    let restore = "cluster restore --dir prod --yes s3://backups/chain";
-    place.succeed("cluster add --dir prod --balancer lb=192.0.2.9");
-    let state = place.read("prod/state.toml");
-    let state = format!("unfinished-restore = 's3://backups/chain'\n{state}");
-    fs::write(place.path("prod/state.toml"), &state).unwrap();
-    assert_contains(&place.run_with_machines(restore, 1), "restored already");
-
-    fs::remove_file(place.path("node1.json")).unwrap();
-    place.report_new_machines(&["node2", "node3"]);
-    assert_contains(&place.run_with_machines(restore, 1), "may have the chain of the last restore");
-    assert_eq!(place.read("prod/state.toml"), state);
 }
