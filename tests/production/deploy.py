@@ -21,13 +21,14 @@ import company_bucket
 import founding
 import health
 import lifetime
+import restoring
 import upgrade
 from deployment import Inputs, Site, step
 from hosts import PATH, run
 from manual import ROOT
 from support import until
 
-SCENARIOS = {"founding": founding, "upgrade": upgrade, "lifetime": lifetime}
+SCENARIOS = {"founding": founding, "upgrade": upgrade, "lifetime": lifetime, "restoring": restoring}
 SCENARIOS |= {"health": health, "company-bucket": company_bucket}
 SCENARIO_SECONDS = 1800
 TOOLS = ["/lib/systemd/systemd", "apt", "curl", "dpkg-deb", "haproxy", "ip", "nft", "node", "nsenter", "openssl", "pgrep", "scp"]

@@ -182,12 +182,21 @@ class Traffic:
 
     def progress(self) -> list[int]:
         assert self.process.poll() is None, "viem has failed"
+        return self.last_progress()
+
+    def last_progress(self) -> list[int]:
+        """Returns the numbers of acknowledged payments and of announced blocks."""
         counts = re.findall(r"paid (\d+) heard (\d+)\n", self.log.read_text())
         return [int(count) for count in counts[-1]] if counts else [0, 0]
 
     def wait_for_progress(self) -> None:
         before = self.progress()
         until("payments and new blocks", lambda: all(now > then + 1 for now, then in zip(self.progress(), before, strict=True)), interval=0.2)
+
+    def abort(self) -> None:
+        """Ends the payments without a check, because the chain goes back."""
+        self.process.kill()
+        self.process.communicate()
 
     def finish(self) -> None:
         """Ends the payments, and has viem check that the chain has all that were acknowledged."""
