@@ -26,8 +26,8 @@ def result(site: Site, method: str, *params: Json) -> Json:
     return site.call(URL, method, *params)["result"]
 
 
-def head(site: Site) -> Json:
-    return result(site, "eth_getBlockByNumber", "latest", False)
+def block(site: Site, number: str) -> Json:
+    return result(site, "eth_getBlockByNumber", number, False)
 
 
 def found(site: Site, script: str) -> None:
@@ -56,8 +56,8 @@ def go_back_while_clients_pay(site: Site, harmful: str) -> str:
     site.run(f"{OPERATE} key revoke script")
     site.run(f"{OPERATE} settings set --senders {manual.ACCOUNT} --gas-limit 45000000")
     traffic.wait_for_progress()
-    blocks = [result(site, "eth_getBlockByNumber", hex(earlier), False) for earlier in range(1, number + 1)]
-    payments = [payment for block in blocks for payment in block["transactions"]]
+    blocks = [block(site, hex(earlier)) for earlier in range(1, number + 1)]
+    payments = [payment for earlier in blocks for payment in earlier["transactions"]]
     assert payments
 
     step("restore.md#go-back-to-a-block-or-a-time")
@@ -77,7 +77,8 @@ def go_back_while_clients_pay(site: Site, harmful: str) -> str:
     assert process.returncode == 0, output
 
     assert site.voters() == MEMBERS
-    assert head(site) == blocks[-1]
+    assert block(site, hex(number)) == blocks[-1]
+    assert result(site, "eth_getTransactionReceipt", sent) is None
     assert all(result(site, "eth_getTransactionReceipt", payment)["status"] == "0x1" for payment in payments)
     assert result(site, "eth_getBalance", RECIPIENT, "latest") == hex(len(payments))
     assert_script_is_shut_out(site, key, harmful)
@@ -105,25 +106,26 @@ def fail_after_the_stop(site: Site, restore: str) -> None:
 
 def interrupt(site: Site, key: str, harmful: str) -> None:
     step("restore.md#an-interrupted-restore")
-    before = head(site)
+    before = block(site, "latest")
     restore = "blockraft cluster restore --dir prod --to-block 2"
     fail_after_the_stop(site, restore)
     site.follow("restore.md#an-interrupted-restore", 1)
     assert "nothing to do" in site.run(APPLY)
-    assert head(site) == before
+    assert block(site, before["number"]) == before
 
     step("a repeated restore reads the chain and the keys from the stopped members' disks")
-    second = result(site, "eth_getBlockByNumber", "0x2", False)
+    second, third = block(site, "0x2"), block(site, "0x3")
     fail_after_the_stop(site, restore)
-    site.refuse(restore, f"The members are at block {int(before['number'], 16)}.")
+    site.refuse(restore, "The restore loses")
     site.run(f"{restore} --yes")
-    assert head(site) == second
+    assert block(site, "0x2") == second
+    assert block(site, "0x3") != third
     assert_script_is_shut_out(site, key, harmful)
 
 
 def restore_without_the_folder(site: Site) -> None:
     step("restore.md#after-the-loss-of-all-machines, with a file")
-    before = head(site)
+    before = block(site, "latest")
     site.run("ssh node1 blockraft snapshot save - >chain.snap && rm -r prod genesis.json")
     for number, name in enumerate(MEMBERS, 11):
         site.hosts[name].cut_power()
@@ -133,7 +135,7 @@ def restore_without_the_folder(site: Site) -> None:
     assert restore in site.run(init)
     assert "senders: 1 account" in site.run(f"{restore} --yes")
     assert site.voters() == MEMBERS
-    assert head(site) == before
+    assert block(site, before["number"]) == before
 
 
 def run_scenario(site: Site) -> None:
