@@ -197,7 +197,7 @@ pub(super) fn backup_source(
 fn try_take_over(fleet: &mut Fleet, index: usize) -> anyhow::Result<()> {
     let Some(prefix) = scheduled_prefix(fleet) else { return Ok(()) };
     // The bucket may have been down, or have had another writer, when the operator was asked.
-    let listing = list(fleet, index, &prefix).with_context(|| format!("cannot list {prefix}"))?;
+    let listing = list(fleet, index, &prefix)?;
     if let Some(writer) = &listing.writer {
         let foreign = check_foreign_members(fleet, index, &prefix, writer)?;
         if !foreign.is_empty() {
