@@ -1,13 +1,11 @@
-//! The options that save backups or reach a bucket, and the URL of a bucket.
+//! The URL and the variables of a bucket, and the options of scheduled backups.
 
-use crate::RunningNodeArgs;
-use blockraft_host::datadir::resolve_running_member_dir;
 use clap::{
-    Args, Subcommand,
-    builder::{PathBufValueParser, TypedValueParser},
+    Args,
+    builder::TypedValueParser,
     error::{Error, ErrorKind},
 };
-use std::{ffi::OsStr, fmt, num::NonZeroU32, path::PathBuf, str::FromStr, time::Duration};
+use std::{ffi::OsStr, fmt, num::NonZeroU32, str::FromStr, time::Duration};
 
 const S3_SCHEME: &str = "s3://";
 
@@ -33,70 +31,6 @@ pub const BUCKET_VARIABLES: [&str; 19] = [
     "no_proxy",
     "NO_PROXY",
 ];
-
-/// `blockraft snapshot save`
-#[derive(Debug, Args)]
-pub struct SnapshotSaveArgs {
-    /// Destination: a new file, a directory for incremental backups, `s3://BUCKET/PREFIX`, or
-    /// `-` for standard output.
-    pub file: PathBuf,
-    /// Save an incremental backup, and create its directory if it does not exist.
-    #[arg(long)]
-    pub incremental: bool,
-    /// Number of this cluster's backups to keep in the bucket, scheduled ones included. By default
-    /// none is deleted.
-    #[arg(long, value_name = "COUNT")]
-    pub keep: Option<NonZeroU32>,
-    /// Save for a member's schedule, whose `--keep` covers only scheduled backups.
-    #[arg(long, hide = true, requires = "keep")]
-    pub scheduled: bool,
-    /// The member that receives the request.
-    #[command(flatten)]
-    pub node: RunningNodeArgs,
-}
-
-/// The commands of `blockraft snapshot` that work only on a bucket.
-#[derive(Debug, Subcommand)]
-pub enum BucketCommand {
-    /// List the backups in an S3 bucket, oldest first.
-    List {
-        /// The bucket, as `s3://BUCKET/PREFIX`. The `AWS_*` variables hold the credentials and the
-        /// endpoint.
-        #[arg(value_parser = BucketUrlParser)]
-        url: BucketUrl,
-    },
-    /// Check that an S3 bucket can hold backups, by creating and deleting a small object.
-    Check {
-        /// The bucket, as `s3://BUCKET/PREFIX`.
-        #[arg(value_parser = BucketUrlParser)]
-        url: BucketUrl,
-        /// Data directory of a running member. The check then also fails if the prefix belongs to
-        /// another cluster.
-        #[arg(long, env = "BLOCKRAFT_DATADIR")]
-        #[arg(value_parser = PathBufValueParser::new().map(resolve_running_member_dir))]
-        datadir: Option<PathBuf>,
-    },
-    /// Make a restored or moved cluster the only one that saves to a prefix. Earlier backups stay,
-    /// and the cluster that saved them is refused from now on.
-    TakeOver {
-        /// The bucket, as `s3://BUCKET/PREFIX`.
-        #[arg(value_parser = BucketUrlParser)]
-        url: BucketUrl,
-        /// The backup below the prefix from which this cluster was restored. It stands for the
-        /// prefix until the cluster has saved. Defaults to the newest.
-        #[arg(long, value_name = "URL", value_parser = BucketUrlParser)]
-        from: Option<BucketUrl>,
-        /// The member that receives the request.
-        #[command(flatten)]
-        node: RunningNodeArgs,
-    },
-    /// Delete one backup from an S3 bucket.
-    Delete {
-        /// The backup's own URL, from `snapshot list`.
-        #[arg(value_parser = BucketUrlParser)]
-        url: BucketUrl,
-    },
-}
 
 /// The options of a member's scheduled backups.
 #[derive(Clone, Debug, Default, Args)]
@@ -174,7 +108,7 @@ impl fmt::Display for BucketUrl {
 
 /// Parses a [`BucketUrl`]. The default parser of clap would quote a refused value.
 #[derive(Clone, Copy, Debug)]
-struct BucketUrlParser;
+pub(crate) struct BucketUrlParser;
 
 impl TypedValueParser for BucketUrlParser {
     type Value = BucketUrl;

@@ -1,10 +1,9 @@
-//! Arguments of the commands for operators: status, members, snapshots, recovery.
+//! Arguments of the commands for operators: status, members, recovery.
 
 use crate::{
-    BucketCommand, ClusterAddArgs, ClusterApplyArgs, ClusterFolderArgs, ClusterInitArgs,
-    ClusterMachineCommand, ClusterMemberArg, ClusterRemoveArgs, ClusterRenewArgs,
-    ClusterRestoreArgs, ClusterRunArgs, DEFAULT_CLUSTER_NAME, MEMBER_CERT_DAYS_DEFAULT,
-    RestoreTargetArgs, SnapshotSaveArgs, list_items::list_of, parse_member,
+    ClusterAddArgs, ClusterApplyArgs, ClusterFolderArgs, ClusterInitArgs, ClusterMachineCommand,
+    ClusterMemberArg, ClusterRemoveArgs, ClusterRenewArgs, ClusterRestoreArgs, ClusterRunArgs,
+    DEFAULT_CLUSTER_NAME, MEMBER_CERT_DAYS_DEFAULT, list_items::list_of, parse_member,
 };
 use anyhow::{Context, bail};
 use blockraft_host::datadir::resolve_running_member_dir;
@@ -225,72 +224,6 @@ pub struct RunningNodeArgs {
     #[arg(long, env = "BLOCKRAFT_DATADIR", default_value = crate::SYSTEM_SERVICE_DATADIR)]
     #[arg(value_parser = PathBufValueParser::new().map(resolve_running_member_dir))]
     pub datadir: PathBuf,
-}
-
-/// `blockraft snapshot`
-#[derive(Debug, Subcommand)]
-pub enum SnapshotCommand {
-    /// Back up a running node's blocks, state, state history and transaction pool to a file, or
-    /// incrementally to a directory or an S3 bucket.
-    Save(SnapshotSaveArgs),
-    /// The commands that work only on a bucket.
-    #[command(flatten)]
-    Bucket(BucketCommand),
-    /// Check that a backup can be restored, by verifying its checksums, blocks and state root.
-    /// With `--to-block` or `--to-time`, show what such a restore drops. Nothing is written.
-    Verify {
-        /// Backup file or directory written by `snapshot save`, an `s3://` or `https://` URL, or
-        /// `-` for standard input.
-        file: PathBuf,
-        /// A genesis file that the backup must match.
-        #[arg(long)]
-        genesis: Option<PathBuf>,
-        /// The last block of the restore to check.
-        #[command(flatten)]
-        target: RestoreTargetArgs,
-    },
-    /// Show the keys, the public groups and the allowlists of a running or a stopped member. With
-    /// `--output json`, print the file for `snapshot restore --protection`.
-    Protection {
-        /// Data directory of a member on this machine, or of a devnet.
-        #[arg(long, env = "BLOCKRAFT_DATADIR", default_value = crate::SYSTEM_SERVICE_DATADIR)]
-        #[arg(value_parser = PathBufValueParser::new().map(resolve_running_member_dir))]
-        datadir: PathBuf,
-    },
-    /// Create a data directory from a backup. The restored node is the only member of a new
-    /// cluster, which other nodes can then join.
-    Restore(SnapshotRestoreArgs),
-}
-
-/// `blockraft snapshot restore`
-#[derive(Debug, Args)]
-pub struct SnapshotRestoreArgs {
-    /// Backup file or directory written by `snapshot save`, an `s3://` or `https://` URL, or `-`
-    /// for standard input. The prefix of a bucket stands for its newest backup.
-    pub file: PathBuf,
-    /// A genesis file that the backup must match. Needed only for a backup that contains no
-    /// genesis.
-    #[arg(long, env = "BLOCKRAFT_GENESIS")]
-    pub genesis: Option<PathBuf>,
-    /// Data directory to create.
-    #[arg(long, env = "BLOCKRAFT_DATADIR")]
-    pub datadir: PathBuf,
-    /// Id and addresses of the restored node, as `id=raft-host:port/rpc-host:port`.
-    #[arg(long, value_parser = parse_member)]
-    pub member: ClusterMemberArg,
-    /// Name that the members of the new cluster will have. It may be the old one.
-    #[arg(long, env = "BLOCKRAFT_CLUSTER_NAME", default_value = DEFAULT_CLUSTER_NAME)]
-    pub cluster_name: String,
-    /// The last block to restore.
-    #[command(flatten)]
-    pub target: RestoreTargetArgs,
-    /// File from `snapshot protection --output json`, whose keys, public groups and allowlists
-    /// replace those of the backup.
-    #[arg(long, value_name = "FILE")]
-    pub protection: Option<PathBuf>,
-    /// Revoke the clients' keys that the backup has, because some may have been revoked since.
-    #[arg(long)]
-    pub drop_keys: bool,
 }
 
 /// `blockraft recover`

@@ -40,18 +40,16 @@ mod published_accounts;
 mod resources;
 mod restore_target;
 mod shared_node_args;
+mod snapshot_args;
 pub mod transactions;
 mod usage_errors;
 
 pub use anvil::{AnvilArgs, HardforkArg, TransactionOrder};
-pub use backup_args::{
-    BUCKET_VARIABLES, BackupScheduleArgs, BucketCommand, BucketUrl, SnapshotSaveArgs,
-};
+pub use backup_args::{BUCKET_VARIABLES, BackupScheduleArgs, BucketUrl};
 pub use chain_take_over::ChainTakeOverArgs;
 pub use cluster_admin_args::{
     CertificateAuthorityArgs, ClusterCommand, ClusterRecoveryArgs, ClusterStatusArgs,
-    MemberCertificateArgs, MemberCommand, RaftTlsArgs, RunningNodeArgs, SnapshotCommand,
-    SnapshotRestoreArgs,
+    MemberCertificateArgs, MemberCommand, RaftTlsArgs, RunningNodeArgs,
 };
 pub use cluster_folder_args::{
     ClusterAddArgs, ClusterApplyArgs, ClusterFolderArgs, ClusterInitArgs, ClusterMachineCommand,
@@ -83,6 +81,7 @@ pub use restore_target::RestoreTargetArgs;
 pub use shared_node_args::{
     ArtifactUploadArgs, DistributedExecutionModeArg, ExecutionAuditModeArg, SharedNodeArgs,
 };
+pub use snapshot_args::{BucketCommand, SnapshotCommand, SnapshotRestoreArgs, SnapshotSaveArgs};
 
 use alloy_primitives::{U256, utils::parse_ether};
 use blockraft_primitives::{Hardfork, NodeId};
