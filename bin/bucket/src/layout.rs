@@ -5,8 +5,8 @@
 //! PREFIX/SERIES/backups/NUMBER.json               the record of one backup
 //! PREFIX/SERIES/data/NUMBER-ATTEMPT-FILE.INDEX    one piece of a file that a backup has added
 //! ```
-//! SERIES is the start of the cluster's id, and a member's Raft id or a random number. A backup uses
-//! only the files that it has added and files of its predecessor.
+//! SERIES is the start of the cluster's id, and a member's Raft id or a random number. A backup
+//! uses only the files that it has added and files of its predecessor.
 
 use crate::object_store::ListedObject;
 use alloy_primitives::{B256, hex};
@@ -113,7 +113,8 @@ pub(crate) fn find_incomplete_file<'a>(
 ///
 /// A file is used by consecutive backups, from the one that has added it. So it is needed only if
 /// the first kept backup from its number on uses it. An attempt with a later number may still
-/// succeed, and an earlier save has checked the pieces that have the number of an older kept backup.
+/// succeed, and an earlier save has checked the pieces that have the number of an older kept
+/// backup.
 pub(crate) fn pieces_by_first_user<'a>(
     objects: &'a [ListedObject],
     kept: &BTreeSet<u64>,

@@ -4,8 +4,8 @@ use anyhow::anyhow;
 use hyper_util::client::proxy::matcher::Matcher;
 use reqwest::{NoProxy, Proxy, Url};
 
-/// The start of the variables that set a proxy for buckets alone. If one of them is set, the general
-/// variables are not read.
+/// The start of the variables that set a proxy for buckets alone. If one of them is set, the
+/// general variables are not read.
 const BUCKET_ONLY_PREFIX: &str = "BLOCKRAFT_BUCKET_";
 
 /// The proxy through which a server is reached.

@@ -63,8 +63,8 @@ impl ClusterIdentity {
         self.cluster_id == recorded.cluster_id && has_same_address && !has_other_directory
     }
 
-    /// Returns this cluster with the recorded facts that it lacks, such as the directory of a member
-    /// that is down.
+    /// Returns this cluster with the recorded facts that it lacks, such as the directory of a
+    /// member that is down.
     pub(crate) fn completed_from(&self, recorded: &Self) -> Self {
         let mut completed = self.clone();
         completed.chain_id = self.chain_id.or(recorded.chain_id);

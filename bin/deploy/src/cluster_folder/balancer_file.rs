@@ -11,8 +11,8 @@ const HAPROXY_TEMPLATE: &str = include_str!("../../../../etc/balancers/haproxy.c
 
 /// Repeats each line about the template's first server for every forwarder. HAProxy listens on the
 /// forwarders' port, so that clients keep their URL. A server's `id` decides which clients it gets,
-/// so it is the node id, which outlasts changes of the others. Its name, which logs and alerts show,
-/// is the machine's.
+/// so it is the node id, which outlasts changes of the others. Its name, which logs and alerts
+/// show, is the machine's.
 pub(super) fn haproxy_config(inventory: &ClusterInventory, balancer: &KnownMachine) -> String {
     let description = &inventory.description;
     let mut text =

@@ -186,7 +186,8 @@ impl OptionsFile {
     }
 }
 
-/// Returns a warning for each value of `[backup]` and `[https]` that an option of all members hides.
+/// Returns a warning for each value of `[backup]` and `[https]` that an option of all members
+/// hides.
 pub(super) fn hidden_value_warnings(inventory: &ClusterInventory) -> Vec<String> {
     let description = &inventory.description;
     let mut warnings = Vec::new();
