@@ -174,5 +174,6 @@ fn split_backup_url(url: &BucketUrl) -> anyhow::Result<(&str, &str, u64)> {
 fn try_writes(prefix: &BackupPrefix) -> anyhow::Result<()> {
     let key = prefix.key_of(&format!("trial-{:x}", B64::random()));
     let written = try_conditional_write(&*prefix.store, &key);
-    written.and(prefix.store.delete(&key))
+    let deleted = prefix.store.delete(&key);
+    written.and(deleted)
 }

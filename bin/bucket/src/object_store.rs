@@ -73,7 +73,7 @@ pub(crate) struct BucketListing {
 
 impl CreationOutcome {
     /// Returns whether the object was created, or the server's refusal.
-    pub(crate) fn is_created(self) -> anyhow::Result<bool> {
+    pub(crate) fn into_created(self) -> anyhow::Result<bool> {
         match self {
             Self::Created => Ok(true),
             Self::Exists => Ok(false),
@@ -98,10 +98,10 @@ impl StorageTier {
 /// Fails unless the server stores an object and obeys the condition of a write. The caller deletes
 /// the object at `key`, which must be new.
 pub(crate) fn try_conditional_write(store: &dyn ObjectStore, key: &str) -> anyhow::Result<()> {
-    let is_created = store.put_new(key, "first".into())?.is_created()?;
+    let is_created = store.put_new(key, "first".into())?.into_created()?;
     ensure!(is_created, "the server does not return a new object as it was uploaded");
 
-    let is_replaced = store.put_new(key, "second".into())?.is_created()?;
+    let is_replaced = store.put_new(key, "second".into())?.into_created()?;
     ensure!(
         !is_replaced,
         "the server ignores conditional writes (If-None-Match), so two saves could damage each \

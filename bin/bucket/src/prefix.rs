@@ -294,7 +294,7 @@ impl BackupPrefix {
 
     fn create_writer(&self, number: u64, record: &WriterRecord) -> anyhow::Result<bool> {
         let content = serde_json::to_vec(record)?;
-        self.store.put_new(&self.writer_key(number), content.into())?.is_created()
+        self.store.put_new(&self.writer_key(number), content.into())?.into_created()
     }
 
     fn writer_key(&self, number: u64) -> String {

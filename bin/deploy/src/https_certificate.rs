@@ -229,7 +229,8 @@ mod tests {
 
     #[test]
     fn certificate_must_be_valid_now_and_for_a_server() {
-        let rows: [(fn(&mut CertificateParams), &str); 6] = [
+        type Edit = fn(&mut CertificateParams);
+        let rows: [(Edit, &str); 6] = [
             (|_| {}, "accepted"),
             (authority, "accepted"),
             (expired, "it has expired on Dec 31"),
