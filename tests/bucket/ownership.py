@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -144,6 +145,22 @@ def check_previous_prefix(place: Workplace) -> None:
     assert place.run("snapshot", "list", prefix)["writer"]["members"] == [f"127.0.0.1:{port + 1}"]
 
 
+def check_previous_devnet(place: Workplace) -> None:
+    """A development chain of 0.9.0, whose ports prove nothing, keeps its prefix from a later copy."""
+    with previous_release(place).chain("early") as chain:
+        chain.grow()
+        chain.save()
+    # The server's times have whole seconds.
+    second = int(time.time())
+    until("the next second", lambda: time.time() > second + 1.1)
+    copy_directory(place, "early", "early-copy")
+
+    with place.chain("early-copy"):
+        place.refused(REFUSAL, *save("early-copy", chain.url, "--keep", 1))
+    with place.chain("early") as original:
+        original.save()
+
+
 def check_shared_prefix(place: Workplace) -> None:
     """Two clusters that shared a prefix under 0.9.0 keep saving, and a restore lists both, until one takes it over."""
     old, prefix = previous_release(place), "s3://backups/shared"
@@ -187,4 +204,12 @@ def check_replaced_members(place: Workplace) -> None:
     assert len({backup["cluster"] for backup in place.backups(prefix)}) == 1
 
 
-CHECKS = [check_copies, check_manual_backups, check_moved_member, check_previous_prefix, check_shared_prefix, check_replaced_members]
+CHECKS = [
+    check_copies,
+    check_manual_backups,
+    check_moved_member,
+    check_previous_prefix,
+    check_previous_devnet,
+    check_shared_prefix,
+    check_replaced_members,
+]

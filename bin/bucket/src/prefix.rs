@@ -18,7 +18,7 @@ use std::sync::Arc;
 const WRITER_CHANGE_ATTEMPT_COUNT: usize = 4;
 const CONTESTED: &str = "other commands keep changing the prefix's writer: repeat this command";
 /// The age at which the writer's record is uploaded again, so that no lifecycle rule archives it.
-const WRITER_RENEWAL_SECONDS: u64 = 6 * 3600;
+pub(crate) const WRITER_RENEWAL_SECONDS: u64 = 6 * 3600;
 
 /// The backups of one chain.
 #[derive(Clone, Debug)]
@@ -344,6 +344,7 @@ fn find_unrecorded_series(
         let ids = &backup.record.members;
         if !backup.series.name.starts_with(&name_start)
             || !ids.iter().any(|id| cluster.members.contains_key(id))
+            || is_copied_since(cluster, backup)
         {
             continue;
         }
@@ -365,4 +366,13 @@ fn find_unrecorded_series(
         }
     }
     Ok(None)
+}
+
+/// Returns whether each member that a backup lists has a directory that was created after it. That
+/// tells a copy of the files from its original if both have the same addresses.
+fn is_copied_since(cluster: &ClusterIdentity, backup: &StoredBackup) -> bool {
+    let saved_until = backup.completed_at.max(backup.record.saved_at);
+    let mut listed = backup.record.members.iter().filter_map(|id| cluster.members.get(id));
+    // A fingerprint is a time in microseconds, or an inode, which is far lower.
+    listed.all(|member| member.directory.is_some_and(|us| us / 1_000_000 > saved_until))
 }

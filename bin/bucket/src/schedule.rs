@@ -10,7 +10,7 @@
 use crate::{
     commands::{ensure_is_prefix, identify_cluster, open_prefix},
     layout,
-    prefix::ForeignPrefixError,
+    prefix::{ForeignPrefixError, WRITER_RENEWAL_SECONDS},
 };
 use anyhow::{Context, bail};
 use blockraft_host::running_program::running_program_command;
@@ -280,7 +280,7 @@ fn seconds_until_due(newest_age: Option<u64>, interval: u64) -> u64 {
 fn pause_seconds(newest_age: Option<u64>, interval: u64, failure_count: u32) -> u64 {
     match (failure_count, seconds_until_due(newest_age, interval)) {
         (0, 0) => (interval / 10).clamp(1, RETRY_SECONDS),
-        (0, left) => left,
+        (0, left) => left.min(WRITER_RENEWAL_SECONDS),
         _ => (RETRY_SECONDS << (failure_count - 1).min(5)).min(interval),
     }
 }
@@ -302,5 +302,6 @@ mod tests {
         ] {
             assert_eq!(pause_seconds(age, 3600, failure_count), expected, "{case}");
         }
+        assert_eq!(pause_seconds(Some(0), 7 * 86_400, 0), WRITER_RENEWAL_SECONDS);
     }
 }
