@@ -68,7 +68,7 @@ impl SmallDiskChain {
         end_wait: impl FnOnce(&Self),
     ) -> Result<(), ChainError> {
         let spare = self.disk.path().join("spare");
-        fs::write(&spare, vec![7; free_bytes]).unwrap();
+        blockraft_storage::write_file_durably(&spare, &vec![7; free_bytes]).unwrap();
         fill_disk(&self.disk.path().join("filler"));
         truncate_file(&spare);
 
