@@ -34,9 +34,6 @@ pub fn describe_cut(cut: &ChainCut, file: Option<&Path>) -> String {
         counted(cut.dropped_transaction_count, "transaction"),
         counted(cut.dropped_pool_transaction_count, "transaction"),
     );
-    if cut.dropped_block_count == 0 {
-        text += "\nthis is the backup's last block: if the chain had later ones, only a later backup has them";
-    }
     if let Some(file) = file {
         text += &format!(
             "\nsaved in:    {}; send those that you want again, with eth_sendRawTransaction",

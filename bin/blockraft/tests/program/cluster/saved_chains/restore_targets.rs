@@ -153,6 +153,7 @@ fn target_that_a_backup_does_not_reach_is_refused_before_anything_is_left() {
 
     for (target, expected) in [
         ("--to-block 5", "the backup ends at block 4"),
+        ("--to-time 2200-01-01T00:00:00Z", "give --to-block 4"),
         ("--to-block 2", "choose block 3 or a later one"),
         ("--to-time 2027-01-10T02:20:44", "the time has no zone"),
     ] {

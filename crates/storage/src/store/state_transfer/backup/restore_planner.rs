@@ -196,6 +196,17 @@ impl RestorePlanner {
             )));
         }
 
+        if let Some(RestoreTarget::Time(time)) = self.target
+            && time > self.last_block_time
+        {
+            return Err(unreachable_error(format!(
+                "the backup ends at block {head} ({}), before {}: use a later backup, or if the \
+                 chain had no later block by then, give --to-block {head}",
+                format_utc_time(self.last_block_time),
+                format_utc_time(time)
+            )));
+        }
+
         let Some(header) = self.last_kept.as_ref().filter(|last| last.number >= earliest.number)
         else {
             let EarliestBlock { number, time, reason } = *earliest;
