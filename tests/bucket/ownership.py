@@ -75,6 +75,22 @@ def check_copies(place: Workplace) -> None:
     assert urls(place, prefix) == [first, second, third]
 
 
+def check_new_chain(place: Workplace) -> None:
+    """A chain that was founded again from the same genesis can neither save to the prefix nor take it over."""
+    prefix, port = "s3://backups/founded", free_ports(2)
+    with member(place, "lost", port):
+        until("a block", lambda: RpcClient(port).call("eth_blockNumber") != "0x0")
+        saved = place.run(*save("lost", prefix))["file"]
+    # Blocks of one height differ only in their times.
+    second = int(time.time())
+    until("the next second", lambda: time.time() > second + 1.1)
+
+    with member(place, "founded-again", port):
+        place.refused(REFUSAL, *save("founded-again", prefix))
+        place.refused("was not restored", "snapshot", "take-over", prefix, "--datadir", "founded-again")
+    assert newest(place, prefix) == saved
+
+
 def check_manual_backups(place: Workplace) -> None:
     """A backup that was made by hand outlives the scheduled ones, until it is deleted."""
     with place.chain("manual") as chain:
@@ -206,6 +222,7 @@ def check_replaced_members(place: Workplace) -> None:
 
 CHECKS = [
     check_copies,
+    check_new_chain,
     check_manual_backups,
     check_moved_member,
     check_previous_prefix,

@@ -8,6 +8,7 @@ use crate::{
     retention::BackupRetention,
     s3_client::S3Client,
     save::{SavedBucketBackup, save},
+    series::StoredBackup,
     writer::ClusterIdentity,
 };
 use alloy_primitives::B64;
@@ -20,13 +21,13 @@ use blockraft_node::{
 use blockraft_options::BucketUrl;
 use blockraft_primitives::NodeId;
 use blockraft_storage::{
-    NodeIdentity, read_datadir_identity,
+    MarkerFile, NodeIdentity, read_datadir_identity,
     state_transfer::{
         StateTransferProgress, StateTransferSource,
         backup::{BackupSource, save_backup_to_remote},
     },
 };
-use serde::Serialize;
+use serde::{Serialize, de::IgnoredAny};
 use std::{path::Path, sync::Arc, thread, time::Duration};
 
 /// The polls of a member whose cluster has just moved. They outlast an election.
@@ -80,6 +81,13 @@ pub fn take_over_prefix(
     let cluster = identify_cluster(source)?;
     let genesis_hash = source.fetch_summary()?.genesis;
 
+    // A prefix without a certain newest backup is the operator's to decide.
+    let newest = prefix.read_newest().ok().flatten();
+    if let Some(backup) = continued.as_ref().or(newest.as_ref())
+        && backup.record.manifest.genesis_hash() == genesis_hash
+    {
+        ensure_continues(source, &cluster, backup)?;
+    }
     try_writes(&prefix)?;
     let WriterChange { record, was_writer } =
         prefix.take_over(&cluster, genesis_hash, continued.as_ref(), B64::random().into())?;
@@ -142,6 +150,26 @@ pub(crate) fn identify_cluster(source: &mut LiveBackupSource) -> anyhow::Result<
         }
     }
     Ok(ClusterIdentity { cluster_id, chain_id: report.chain_id, members })
+}
+
+/// Fails for a cluster that was founded from the genesis, and so only looks like that of a backup.
+fn ensure_continues(
+    source: &mut LiveBackupSource,
+    cluster: &ClusterIdentity,
+    backup: &StoredBackup,
+) -> anyhow::Result<()> {
+    let is_moved = backup.record.members.iter().any(|id| cluster.members.contains_key(id));
+    // A restore may have gone back before the backup's end, and so may a development chain.
+    let may_have_gone_back = development_root(source.datadir()).is_some()
+        || MarkerFile::ClusterFounding.read::<IgnoredAny>(source.datadir()).is_some();
+    let (number, hash) = backup.record.manifest.head();
+    ensure!(
+        is_moved || may_have_gone_back || source.fetch_block_hash(number)? == Some(hash),
+        "this chain was not restored, and lacks the last block of {backup}. To get that chain back, \
+         run `blockraft cluster restore` or `blockraft snapshot restore`. Give another chain its own \
+         prefix"
+    );
+    Ok(())
 }
 
 /// Returns a member's report once the membership has its present address. Until then, a copy has

@@ -70,7 +70,7 @@ impl BlockingHttpClient {
         }
     }
 
-    /// Explains why a request got no response. `setting` names what has chosen the server.
+    /// Explains why a request got no response. `setting` names the source of the server's address.
     pub(crate) fn explain_failure(&self, setting: &str, error: &anyhow::Error) -> anyhow::Error {
         let server = self.describe_server();
         let Some(RefusedCertificate(cause)) = error.downcast_ref() else {

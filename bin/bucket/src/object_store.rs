@@ -4,7 +4,7 @@ use anyhow::ensure;
 use bytes::Bytes;
 use std::fmt::Debug;
 
-/// What to do about an object that a lifecycle rule has archived.
+/// The advice for an object that a lifecycle rule has archived.
 pub(crate) const ARCHIVE_REMEDY: &str = "the object is archived, as by a lifecycle rule: have the provider restore the prefix's \
      objects, and repeat this command";
 

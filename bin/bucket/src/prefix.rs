@@ -58,9 +58,9 @@ pub(crate) enum SaveRight {
 /// The refusal of a save by a cluster that does not own the prefix.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{url} belongs to {owner}, so nothing was saved. Give a copy or another chain its own prefix. If \
-     this cluster has replaced that one, as after a restore or a move, run `blockraft snapshot \
-     take-over {argument}` on one of its members"
+    "{url} belongs to {owner}, so nothing was saved. To get its chain back, restore from there. Give \
+     a copy or another chain its own prefix. If this cluster continues that one, as after a restore \
+     by hand or a move, run `blockraft snapshot take-over {argument}` on one of its members"
 )]
 pub(crate) struct ForeignPrefixError {
     url: String,

@@ -17,7 +17,7 @@ use std::{
 /// The origin of each backup of a series, by its number.
 pub(crate) type KeptBackups = BTreeMap<u64, BackupOrigin>;
 
-/// What has started a save.
+/// The origin of a save.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum BackupOrigin {

@@ -27,7 +27,7 @@ pub(super) enum ObjectChange {
     Deleted(String),
 }
 
-/// What happens to a client at its next request.
+/// The fate of a client's next request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestFate {
     Served,
