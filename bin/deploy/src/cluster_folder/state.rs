@@ -64,7 +64,7 @@ pub(crate) enum PendingRestore {
     },
 }
 
-/// What a repeated `cluster restore` needs in order to finish an earlier one.
+/// The facts that a repeated `cluster restore` needs in order to finish an earlier one.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) struct UnfinishedRestore {

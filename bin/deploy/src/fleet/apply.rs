@@ -70,7 +70,8 @@ pub(crate) fn run(args: &ClusterApplyArgs, format: OutputFormat) -> anyhow::Resu
     if args.dry_run {
         return show_dry_run(&fleet, format);
     }
-    let mut outcome = announce(&fleet, format);
+    let shortened = prefix::shortened_by_new_schedule(&mut fleet);
+    let mut outcome = announce(&fleet, shortened, format);
     outcome.plan.confirm(args.yes)?;
     fleet.save()?;
     let result = carry_out(&mut fleet, !args.only.is_empty(), &mut outcome);
@@ -80,22 +81,26 @@ pub(crate) fn run(args: &ClusterApplyArgs, format: OutputFormat) -> anyhow::Resu
     conclude(outcome, result, format)
 }
 
-/// Shows the plan, and takes steps until the cluster matches its description or none is safe. With
-/// `is_limited`, machines of an earlier release may keep their files.
-pub(super) fn converge(
-    fleet: &mut Fleet,
-    is_limited: bool,
-    format: OutputFormat,
-) -> anyhow::Result<()> {
-    let mut outcome = announce(fleet, format);
-    let result = carry_out(fleet, is_limited, &mut outcome);
+/// Shows the remaining plan of a restore, and takes steps until the cluster matches its description
+/// or none is safe.
+pub(super) fn converge(fleet: &mut Fleet, format: OutputFormat) -> anyhow::Result<()> {
+    let mut outcome = announce(fleet, None, format);
+    let result = carry_out(fleet, false, &mut outcome);
+    if result.is_ok() {
+        outcome.problems = match fleet.take_over_failure() {
+            Some(_) => vec!["the prefix of the backups was not taken over".to_owned()],
+            None => health::await_problems(fleet, true),
+        };
+    }
     conclude(outcome, result, format)
 }
 
-/// Prints the warnings and the plan, and returns them.
-fn announce(fleet: &Fleet, format: OutputFormat) -> ApplyOutcome {
+/// Prints the warnings and the plan, and returns them. `shortened` is a retention that the machines
+/// cannot report.
+fn announce(fleet: &Fleet, shortened: Option<String>, format: OutputFormat) -> ApplyOutcome {
     let warnings = plan::print_warnings(fleet);
-    let plan = Plan::of(fleet);
+    let mut plan = Plan::of(fleet);
+    plan.shortened_retentions.extend(shortened);
     let text = plan.to_text();
     if format == OutputFormat::Text && !text.is_empty() {
         terminal_output::print_banner(&text);
@@ -103,6 +108,7 @@ fn announce(fleet: &Fleet, format: OutputFormat) -> ApplyOutcome {
     ApplyOutcome { plan, warnings, ..ApplyOutcome::default() }
 }
 
+/// Takes the steps. With `is_limited`, machines of an earlier release may keep their files.
 fn carry_out(
     fleet: &mut Fleet,
     is_limited: bool,

@@ -16,6 +16,8 @@ const OVERDUE_SECONDS_MIN: u64 = 20;
 #[derive(Debug, Default)]
 pub(super) struct BackupHealth {
     is_scheduled: bool,
+    /// Whether no member runs, so that nothing is known about the backups.
+    are_members_down: bool,
     /// The Unix time of the newest backup.
     pub(super) newest_saved_at: Option<u64>,
     pub(super) age_seconds: Option<u64>,
@@ -32,6 +34,9 @@ impl BackupHealth {
         let members = fleet.machines.iter().filter(|it| it.role.described_id().is_some());
         let is_described = members.clone().any(|it| wanted_url(it).is_some());
 
+        let mut reports = members.clone().filter_map(|machine| machine.report.as_ref());
+        let are_members_down = !reports.any(|report| report.state.is_running);
+
         let mut of_leader = None;
         let mut statuses = Vec::new();
         for machine in members {
@@ -41,7 +46,8 @@ impl BackupHealth {
                 of_leader = Some(status);
             }
         }
-        Self::judge(is_described, of_leader, &statuses, unix_now_seconds())
+        let health = Self::judge(is_described, of_leader, &statuses, unix_now_seconds());
+        Self { are_members_down, ..health }
     }
 
     /// Returns why the backups do not protect the chain, if they are scheduled.
@@ -54,6 +60,9 @@ impl BackupHealth {
     pub(super) fn summary(&self) -> String {
         let mut text = match self.age_seconds {
             Some(age) => format!("the newest backup is {} old", format_duration(age as f64)),
+            None if self.is_scheduled && self.are_members_down => {
+                return "no running member reports on the backups".to_owned();
+            }
             None if self.is_scheduled => "there is no backup yet".to_owned(),
             None => "there is no backup: schedule them under [backup] in cluster.toml".to_owned(),
         };
@@ -88,6 +97,7 @@ impl BackupHealth {
         let others = statuses.iter().copied().filter(|_| is_due || of_leader.is_none());
         Self {
             is_scheduled,
+            are_members_down: false,
             newest_saved_at,
             age_seconds,
             error: of_leader.into_iter().chain(others).find_map(|status| status.error.clone()),

@@ -47,6 +47,11 @@ pub(super) struct FleetMachine {
 }
 
 impl Fleet {
+    /// Returns why this run of a restore could not take its prefix over.
+    pub(super) fn take_over_failure(&self) -> Option<&str> {
+        self.restore_run.as_ref()?.take_over.as_ref()?.as_ref().err().map(String::as_str)
+    }
+
     /// Connects to all machines at once. If `only` is not empty, it names those that install the
     /// package.
     pub(super) fn connect(

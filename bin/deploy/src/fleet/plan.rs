@@ -23,7 +23,7 @@ pub(super) struct Plan {
     pub(super) steps: Vec<String>,
     changes: Vec<PlannedChange>,
     /// The changes that delete data, as text.
-    shortened_retentions: Vec<String>,
+    pub(super) shortened_retentions: Vec<String>,
     /// The obstacle that is expected after the steps.
     #[serde(skip)]
     pub(super) obstacle: Option<RolloutObstacle>,

@@ -6,13 +6,13 @@ use crate::{
     bucket_access::BucketAccess,
     bundle::{NODE_FILE, RAFT_PORT},
     cluster_folder::ClusterFolder,
-    protocol::{BackupSource, MachineRequest, RestoreRequest},
+    protocol::{BackupSource, BackupStatus, MachineRequest, RestoreRequest},
     writer_probe::WriterProbe,
 };
 use alloy_primitives::B256;
 use anyhow::{Context, bail, ensure};
 use blockraft_host::text_file::parse_toml;
-use blockraft_options::BucketUrl;
+use blockraft_options::{BucketUrl, config_file::parse_config};
 use blockraft_rollout::{ChainOrigin, RolloutDecision};
 use blockraft_terminal::terminal_output::{self, escape_for_terminal, shell_quote};
 use serde::Deserialize;
@@ -38,6 +38,7 @@ pub(super) struct ListedPrefixBackup {
     pub(super) cluster: String,
     /// `None` for an archived backup.
     pub(super) genesis_hash: Option<B256>,
+    is_scheduled: bool,
 }
 
 #[derive(Clone, Deserialize)]
@@ -87,6 +88,26 @@ pub(super) fn ensure_no_backups_before_founding(fleet: &mut Fleet) -> anyhow::Re
         shell_quote(prefix.to_string())
     );
     Ok(())
+}
+
+/// Describes the backups that a schedule deletes if it begins on a prefix to which the cluster has
+/// saved before. If the prefix cannot be listed, the machines' own check refuses the change.
+pub(super) fn shortened_by_new_schedule(fleet: &mut Fleet) -> Option<String> {
+    let prefix = scheduled_prefix(fleet)?;
+    let is_other_url = |status: &BackupStatus| status.url != Some(prefix.to_string());
+    let index = fleet.machines.iter().position(|machine| {
+        let report = machine.report.as_ref().filter(|_| machine.role.described_id().is_some());
+        report.is_some_and(|it| it.state.is_running && it.backup.as_ref().is_none_or(is_other_url))
+    })?;
+    let options = parse_config(fleet.machines[index].bundle.text(NODE_FILE)).ok()?;
+    let keep = options.backup.keep_count().get() as usize;
+
+    let PrefixListing { backups, writer } = list(fleet, index, &prefix).ok()?;
+    let deletable = backups.iter().filter(|backup| {
+        backup.is_scheduled && writer.as_ref().is_none_or(|writer| writer.cluster == backup.cluster)
+    });
+    let count = deletable.count();
+    (count > keep).then(|| format!("it will keep {keep} of the {count} backups in {prefix}"))
 }
 
 /// Has a member's machine list a prefix.

@@ -45,9 +45,6 @@ pub(crate) fn run(args: &ClusterRestoreArgs, format: OutputFormat) -> anyhow::Re
     if let Err(error) = restore(&mut fleet, &request, format) {
         return Err(with_way_on(&mut fleet, error));
     }
-    if let Some(failure) = take_over_failure(&fleet) {
-        bail!("{failure}");
-    }
     if let Some(warning) = fleet.folder.inventory.few_voters_warning() {
         terminal_output::print_warning(&format!(
             "{warning}: add machines with `blockraft cluster add`"
@@ -87,7 +84,7 @@ fn restore(
     fleet.restore_run.as_mut().expect("this is a restore").is_confirmed = true;
     fleet.save()?;
     fleet.observe();
-    converge(fleet, false, format)
+    converge(fleet, format)
 }
 
 /// Returns whether an earlier run of this command has left a chain that must be continued, since it
@@ -114,7 +111,7 @@ fn is_begun(fleet: &Fleet, request: &RequestedRestore<'_>) -> anyhow::Result<boo
 fn with_way_on(fleet: &mut Fleet, error: anyhow::Error) -> anyhow::Error {
     fleet.observe();
     let is_confirmed = fleet.restore_run.as_ref().is_some_and(|run| run.is_confirmed);
-    let way_on = match (fleet.observed().interrupted_restore(), take_over_failure(fleet)) {
+    let way_on = match (fleet.observed().interrupted_restore(), fleet.take_over_failure()) {
         (Some(restore), _) => describe_interrupted_restore(fleet, restore),
         (None, Some(failure)) => failure.to_owned(),
         (None, None) if is_confirmed => {
@@ -125,10 +122,6 @@ fn with_way_on(fleet: &mut Fleet, error: anyhow::Error) -> anyhow::Error {
         (None, None) => return error,
     };
     anyhow!("{error:#}\n{way_on}")
-}
-
-fn take_over_failure(fleet: &Fleet) -> Option<&str> {
-    fleet.restore_run.as_ref()?.take_over.as_ref()?.as_ref().err().map(String::as_str)
 }
 
 /// Fails if a member that `ssh` does not reach still works, and would continue the old chain.

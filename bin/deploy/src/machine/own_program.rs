@@ -1,7 +1,7 @@
 //! Runs other commands of this program, and reads their JSON.
 
 use super::{
-    settings_check,
+    operator, settings_check,
     system::{self, Say},
 };
 use crate::protocol::BackupSource;
@@ -21,7 +21,8 @@ pub(super) fn command_within(wait: Duration, arguments: &[&str]) -> anyhow::Resu
     Ok(command)
 }
 
-/// Runs a command whose last argument is a backup or a prefix, with the access to its bucket.
+/// Runs a command whose last argument is a backup or a prefix, with the access to its bucket. It
+/// ends when the operator is gone, because it may take hours, and holds the machine's lock.
 pub(super) fn json_with_bucket(
     command: &mut Command,
     source: &BackupSource,
@@ -29,17 +30,26 @@ pub(super) fn json_with_bucket(
 ) -> anyhow::Result<Value> {
     command.envs(settings_check::default_variables()).env_remove("BLOCKRAFT_DATADIR");
     let _authority = source.access.lend_to(command)?;
-    json_of(command.args(["--", &source.location]), say)
+    command.args(["--", &source.location]);
+    json_until(command, say, &|| operator::ensure_present().is_err())
 }
 
 /// Runs a command, and passes its lines of progress to `say`.
 pub(super) fn json_of(command: &mut Command, say: Say<'_>) -> anyhow::Result<Value> {
+    json_until(command, say, &|| false)
+}
+
+fn json_until(
+    command: &mut Command,
+    say: Say<'_>,
+    should_end: &(dyn Fn() -> bool + Sync),
+) -> anyhow::Result<Value> {
     let progress = |line: &str| {
         if error_in(line).is_none() {
             say(line);
         }
     };
-    match system::output_of(command, &progress) {
+    match system::output_until(command, &progress, should_end) {
         Ok(output) => Ok(serde_json::from_str(&output)?),
         Err(error) => {
             Err(error.to_string().lines().find_map(error_in).map_or(error, anyhow::Error::msg))

@@ -3,6 +3,10 @@
 use super::operator;
 use crate::deadline::Deadline;
 use anyhow::{Context, bail, ensure};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use std::{
     env,
     ffi::OsString,
@@ -11,6 +15,7 @@ use std::{
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    sync::mpsc::{self, RecvTimeoutError},
     thread,
     time::Duration,
 };
@@ -81,6 +86,15 @@ pub(super) fn run(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
 /// Runs a command, and returns its output. Each line of its standard error is passed to `say`,
 /// and the last ones are the message of a failure.
 pub(super) fn output_of(command: &mut Command, say: Say<'_>) -> anyhow::Result<String> {
+    output_until(command, say, &|| false)
+}
+
+/// Runs a command as [`output_of`] does, but ends it as soon as `should_end` returns true.
+pub(super) fn output_until(
+    command: &mut Command,
+    say: Say<'_>,
+    should_end: &(dyn Fn() -> bool + Sync),
+) -> anyhow::Result<String> {
     const ERROR_LINE_COUNT_MAX: usize = 8;
     let name = command.get_program().to_string_lossy().into_owned();
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
@@ -90,7 +104,17 @@ pub(super) fn output_of(command: &mut Command, say: Say<'_>) -> anyhow::Result<S
 
     let mut output = Vec::new();
     let mut lines = Vec::new();
+    let pid = Pid::from_raw(child.id().cast_signed());
     thread::scope(|scope| {
+        // The child is not reaped before this scope ends, so its id stays valid.
+        let (_running, ended) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while ended.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                if should_end() {
+                    let _ = kill(pid, Signal::SIGTERM);
+                }
+            }
+        });
         scope.spawn(|| stdout.read_to_end(&mut output));
         for line in BufReader::new(stderr).split(b'\n').map_while(Result::ok) {
             let line = String::from_utf8_lossy(&line).into_owned();
@@ -114,4 +138,16 @@ fn search_path() -> OsString {
     let mut path = env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     path.push(":/usr/sbin:/sbin");
     path
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_that_never_ends_is_ended_on_request() {
+        let mut endless = command("tail", &["-f", "/dev/null"]);
+        let error = output_until(&mut endless, &|_| {}, &|| true).unwrap_err();
+        assert!(format!("{error}").contains("SIGTERM"), "{error}");
+    }
 }

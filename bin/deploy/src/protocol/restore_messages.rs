@@ -36,7 +36,7 @@ pub(crate) enum RestoreRequest {
     TakeOverPrefix { prefix: BackupSource, from: Option<String> },
 }
 
-/// The chain that a restore would replace on one machine. What cannot be read is `None`.
+/// The chain that a restore would replace on one machine. An unreadable part is `None`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct PresentChain {

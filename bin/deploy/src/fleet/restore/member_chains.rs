@@ -71,7 +71,10 @@ impl MemberChains {
             let is_backup_newer = log_position(&verified["protection"])
                 > log_position(&kept.value())
                 && verified["block"].as_u64() >= head;
-            kept.is_complete || !is_backup_newer
+            // A chain that has never been restored, and is behind its backup, was founded anew.
+            let is_new_chain = kept.generation == 0 && verified["block"].as_u64() > head;
+            let is_blank = is_new_chain && is_unprotected(&kept.value());
+            !is_blank && (kept.is_complete || !is_backup_newer)
         })
     }
 
@@ -125,8 +128,50 @@ fn newest(first: Option<KeptProtection>, second: Option<KeptProtection>) -> Opti
     Some(KeptProtection { is_complete, ..newest })
 }
 
+/// Returns whether a chain has never had a key, and restricts no client.
+fn is_unprotected(protection: &Value) -> bool {
+    let table = &protection["keyTable"];
+    let lists = &protection["allowlists"];
+    table["hasHadKeys"] != true
+        && [&table["public"], &lists["senders"], &lists["deployers"]].iter().all(|it| it.is_null())
+}
+
 /// Returns the term and the index of the log entry after which a protection was read.
 fn log_position(protection: &Value) -> Option<(u64, u64)> {
     let position = &protection["logPosition"];
     position["term"].as_u64().zip(position["index"].as_u64())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn new_chain_without_protection_does_not_replace_that_of_a_backup() {
+        let backup =
+            json!({ "block": 900, "protection": { "logPosition": { "term": 1, "index": 9 } } });
+        for (case, head, has_had_keys, allowlists, is_kept) in [
+            ("a new, empty chain", 4, false, json!({}), false),
+            ("its allowlist was lifted", 950, false, json!({}), true),
+            ("its last key was revoked", 4, true, json!({}), true),
+            ("it has an allowlist", 4, false, json!({ "senders": [] }), true),
+        ] {
+            let present = json!({
+                "logPosition": { "term": 2, "index": 5 },
+                "keyTable": { "keys": [], "hasHadKeys": has_had_keys },
+                "allowlists": allowlists,
+            });
+            let chains = MemberChains {
+                chains: vec![(0, PresentChain { head: Some(head), ..PresentChain::default() })],
+                protection: Some(KeptProtection {
+                    host: "node1".parse().unwrap(),
+                    generation: 0,
+                    is_complete: true,
+                    json: present.to_string(),
+                }),
+            };
+            assert_eq!(chains.protection_over(&backup).is_some(), is_kept, "{case}");
+        }
+    }
 }

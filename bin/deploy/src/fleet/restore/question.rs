@@ -197,6 +197,12 @@ fn describe_protection(
                 " It may lack the last changes, because no majority of the members can be read.";
         }
         lines.push(text);
+        let present = kept.value();
+        for name in ["senders", "deployers"] {
+            if !verified[name].is_null() && present["allowlists"][name].is_null() {
+                lines.push(format!("  the backup's allowlist of {name} is lifted"));
+            }
+        }
         return lines;
     }
 
