@@ -57,12 +57,14 @@ fn verified_backup() -> Value {
 }
 
 fn protection(index: u64) -> Value {
-    json!({ "logPosition": { "term": 1, "index": index } })
+    json!({ "logPosition": { "term": 1, "index": index }, "keyTable": { "hasHadKeys": true } })
 }
 
 fn listing(writer_members: &[&str]) -> Value {
     json!({
-        "backups": [{ "url": BACKUP_URL, "cluster": "first", "genesisHash": B256::ZERO }],
+        "backups": [
+            { "url": BACKUP_URL, "cluster": "first", "genesisHash": B256::ZERO, "isScheduled": true },
+        ],
         "writer": { "cluster": "first", "members": writer_members },
     })
 }
