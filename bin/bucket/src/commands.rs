@@ -16,7 +16,8 @@ use anyhow::{Context, bail, ensure};
 use blockraft_member::devnet_member::development_root;
 use blockraft_node::{
     backup::LiveBackupSource,
-    placement::{PlacementReport, fetch_member_placements, query_placement},
+    operator_api::query_placement,
+    placement::{PlacementReport, fetch_member_placements},
 };
 use blockraft_options::BucketUrl;
 use blockraft_primitives::NodeId;

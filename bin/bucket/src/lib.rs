@@ -40,6 +40,7 @@ mod writer;
 pub use commands::{PrefixTakeOver, check_prefix, delete_backup, save_to_bucket, take_over_prefix};
 pub use listing::{ListedBackup, ListedWriter, PrefixListing, list_backups};
 pub use remote_backup::{RemoteBackup, displayed_location, is_url};
-pub use retention::{BackupOrigin, BackupRetention};
+pub use retention::BackupRetention;
 pub use save::SavedBucketBackup;
 pub use schedule::start_schedule;
+pub use series::BackupOrigin;

@@ -3,9 +3,9 @@
 use crate::{
     layout,
     prefix::BackupPrefix,
-    retention::{BackupOrigin, read_kept_backups},
+    retention::read_kept_backups,
     s3_client::S3Client,
-    series::{BackupSeries, StoredBackup},
+    series::{BackupOrigin, BackupSeries, StoredBackup},
 };
 use alloy_primitives::B256;
 use blockraft_options::BucketUrl;

@@ -6,26 +6,12 @@
 use crate::{
     layout,
     object_store::ListedObject,
-    series::{BackupRecord, BackupSeries},
+    series::{BackupOrigin, BackupRecord, BackupSeries, KeptBackups},
 };
-use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
     num::NonZeroU32,
 };
-
-/// The origin of each backup of a series, by its number.
-pub(crate) type KeptBackups = BTreeMap<u64, BackupOrigin>;
-
-/// The origin of a save.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum BackupOrigin {
-    /// A member's schedule. Release 0.9.0 has treated all of its backups as such.
-    Schedule,
-    /// An operator's command.
-    Command,
-}
 
 /// The older backups that a save deletes.
 #[derive(Clone, Copy, Debug)]
@@ -118,7 +104,8 @@ pub(crate) fn delete_unkept_backups(
 
 #[cfg(test)]
 mod tests {
-    use super::{BackupOrigin::*, *};
+    use super::*;
+    use BackupOrigin::{Command, Schedule};
 
     #[test]
     fn schedule_deletes_only_scheduled_backups() {

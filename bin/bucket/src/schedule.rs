@@ -15,10 +15,7 @@ use crate::{
 use anyhow::{Context, bail};
 use blockraft_host::running_program::running_program_command;
 use blockraft_node::{
-    backup::LiveBackupSource,
-    operator_api,
-    placement::{PlacementReport, query_placement},
-    unix_now_seconds,
+    backup::LiveBackupSource, operator_api, placement::PlacementReport, unix_now_seconds,
 };
 use blockraft_options::{BackupScheduleArgs, BucketUrl};
 use blockraft_storage::MarkerFile;
@@ -169,7 +166,7 @@ impl BackupSchedule {
             return Some(ClusterView { is_leader: false, members: Vec::new(), placement });
         }
         let members = status.members.into_iter().map(|member| (member.id, member.raft_addr));
-        let placement = self.runtime.block_on(query_placement(&self.datadir)).ok()?;
+        let placement = self.runtime.block_on(operator_api::query_placement(&self.datadir)).ok()?;
         Some(ClusterView { is_leader: true, members: members.collect(), placement })
     }
 

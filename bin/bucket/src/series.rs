@@ -3,7 +3,6 @@
 use crate::{
     layout::{self, folder_key},
     object_store::{BucketListing, ListedObject, ObjectStore, StorageTier},
-    retention::KeptBackups,
     writer::BackupId,
 };
 use anyhow::{Context, ensure};
@@ -39,6 +38,19 @@ pub(crate) struct BackupRecord {
     pub(crate) manifest: BackupManifest,
     /// The backups of the series that this save has kept, with its own; `None` in release 0.9.0.
     pub(crate) kept: Option<KeptBackups>,
+}
+
+/// The origin of each backup of a series, by its number.
+pub(crate) type KeptBackups = BTreeMap<u64, BackupOrigin>;
+
+/// The origin of a save.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum BackupOrigin {
+    /// A member's schedule. Release 0.9.0 has treated all of its backups as such.
+    Schedule,
+    /// An operator's command.
+    Command,
 }
 
 /// A backup that a bucket holds.

@@ -10,9 +10,9 @@ mod clusters;
 use crate::{
     layout,
     prefix::{BackupPrefix, ForeignPrefixError},
-    retention::{BackupOrigin, BackupRetention},
+    retention::BackupRetention,
     save::save,
-    series::StoredBackup,
+    series::{BackupOrigin, StoredBackup},
     writer::{ClusterIdentity, WriterRecord},
 };
 use bucket::{ObjectChange, RequestFate, RequestTurns, SimulatedBucket, SimulatedClient};

@@ -114,13 +114,21 @@ pub async fn query_node_status(datadir: &Path) -> Result<ClusterStatus, Operator
     send_operator_request(datadir, &OperatorRequest::Status).await
 }
 
+/// Returns the placement that the node on `datadir` reports. It is empty in release 0.9.0.
+pub async fn query_placement(datadir: &Path) -> Result<PlacementReport, OperatorRequestError> {
+    match send_operator_request::<Result<_, String>>(datadir, &OperatorRequest::Placement).await {
+        Err(OperatorRequestError::ConnectionClosed) => Ok(PlacementReport::default()),
+        response => response?.map_err(OperatorRequestError::Refused),
+    }
+}
+
 /// Returns whether a node accepts commands on `datadir`.
 pub fn is_node_running(datadir: &Path) -> bool {
     UnixSocketPath::new(datadir)
         .is_ok_and(|socket| std::os::unix::net::UnixStream::connect(&socket.path).is_ok())
 }
 
-pub(super) async fn send_operator_request<T: DeserializeOwned>(
+async fn send_operator_request<T: DeserializeOwned>(
     datadir: &Path,
     request: &OperatorRequest,
 ) -> Result<T, OperatorRequestError> {

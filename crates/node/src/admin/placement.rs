@@ -1,11 +1,7 @@
 //! Where the members of a cluster run. A copy of a cluster has all ids of its original, and differs
 //! only in that.
 
-use super::{
-    backup::LiveBackupSource,
-    operator_api::send_operator_request,
-    socket_protocol::{OperatorRequest, OperatorRequestError},
-};
+use super::backup::LiveBackupSource;
 use blockraft_cluster::health::PeerMonitor;
 use blockraft_primitives::NodeId;
 use blockraft_raft::applied_cluster_members;
@@ -16,10 +12,7 @@ use blockraft_storage::{
     },
 };
 use serde::{Deserialize, Serialize};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Where a member runs. `None` stands for an unknown value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,14 +48,6 @@ impl PlacementReport {
             directories: monitor.peer_directories(),
             moving_members: members.into_keys().collect(),
         })
-    }
-}
-
-/// Returns the report of the node running on `datadir`. It is empty for a node of release 0.9.0.
-pub async fn query_placement(datadir: &Path) -> Result<PlacementReport, OperatorRequestError> {
-    match send_operator_request::<Result<_, String>>(datadir, &OperatorRequest::Placement).await {
-        Err(OperatorRequestError::ConnectionClosed) => Ok(PlacementReport::default()),
-        response => response?.map_err(OperatorRequestError::Refused),
     }
 }
 
