@@ -133,7 +133,7 @@ const ONLINE_COMMANDS: [&str; 6] = [
 ];
 
 /// Commands whose restarts and interruptions have their own tests.
-const COMMANDS_TESTED_ELSEWHERE: [&str; 11] = [
+const COMMANDS_TESTED_ELSEWHERE: [&str; 13] = [
     "dev",
     "anvil",
     "devnet",
@@ -145,10 +145,12 @@ const COMMANDS_TESTED_ELSEWHERE: [&str; 11] = [
     "cluster apply",
     "cluster restore",
     "cluster run",
+    "snapshot take-over",
+    "snapshot delete",
 ];
 
 /// Commands that change no data directory and no membership or setting.
-const READ_ONLY_COMMANDS: [&str; 23] = [
+const READ_ONLY_COMMANDS: [&str; 25] = [
     "artifacts",
     "forward",
     "blocktest",
@@ -166,6 +168,8 @@ const READ_ONLY_COMMANDS: [&str; 23] = [
     "settings show",
     "snapshot verify",
     "snapshot list",
+    "snapshot check",
+    "snapshot protection",
     "key list",
     "cluster status",
     "health",

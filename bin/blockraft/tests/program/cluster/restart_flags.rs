@@ -91,6 +91,8 @@ enum FlagEffect {
     LimitedToMachine,
     /// The start succeeds, and says that the flag applies only to a new chain.
     IgnoredSeed,
+    /// The start succeeds, and says that the restore to which the flag belongs is ignored.
+    IgnoredRestore,
     /// The status of the cluster address contains this text.
     ForwarderStatusText(&'static str),
     /// The start is refused with this remedy.
@@ -183,6 +185,8 @@ async fn no_flag_is_silently_ignored_on_restart() {
             ("plain", vec![row("--follow-header a:b", Refusal("need --follow"))]),
             ("plain", vec![row(&format!("--rpc.forwarder {relay}"), Refusal("need --follow"))]),
             ("plain", vec![row("--restore other.json", IgnoredSeed)]),
+            ("plain", vec![row("--to-block 3 --restore other.json", IgnoredRestore)]),
+            ("plain", vec![row("--to-time 5 --restore other.json", IgnoredRestore)]),
             ("plain", vec![row("--cores 60000", LimitedToMachine)]),
             ("plain", vec![row("--memory 4000000000", LimitedToMachine)]),
             (
@@ -388,6 +392,9 @@ async fn no_flag_is_silently_ignored_on_restart() {
                     IgnoredSeed => {
                         !run.banner.is_null()
                             && run.startup_stderr.contains(&format!("{name} is ignored"))
+                    }
+                    IgnoredRestore => {
+                        !run.banner.is_null() && run.startup_stderr.contains("--restore is ignored")
                     }
                     ForwarderStatusText(text) => {
                         let url = run.banner["rpc"].as_str().unwrap();
