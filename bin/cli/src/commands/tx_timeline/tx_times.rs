@@ -30,7 +30,9 @@ impl TxTimes {
         let applied = |timeline: &TxTimeline| unix_ms(timeline, timeline.stages.applied);
         Self {
             received_unix_ms: gateway.and_then(|it| unix_ms(it, it.stages.received)),
-            applied_unix_ms: gateway.and_then(applied).or(all.iter().filter_map(applied).min()),
+            applied_unix_ms: gateway
+                .and_then(applied)
+                .or_else(|| all.iter().filter_map(applied).min()),
             block_time: None,
         }
     }
