@@ -73,6 +73,7 @@ def schedule_backups(site: Site, s3: S3Server) -> None:
     assert not any(line.lower().startswith("https_proxy=") for line in variables.splitlines())
 
     saved = json.loads(site.run(f"{RUN} -o json snapshot save {PREFIX} 2>/dev/null"))["file"]
+    site.run(f"{RUN} snapshot save {PREFIX}")
     site.run(f"{RUN} snapshot delete {saved}")
     site.run(f"{RUN} snapshot take-over {PREFIX}")
 

@@ -24,7 +24,7 @@ impl Workplace {
         fs::write(self.path("prod/privkey.pem"), key.serialize_pem()).unwrap();
     }
 
-    fn report_backups(&self, status: &Value) {
+    pub(super) fn report_backups(&self, status: &Value) {
         let mut report = working_member();
         report["backup"] = status.clone();
         for host in MEMBERS {

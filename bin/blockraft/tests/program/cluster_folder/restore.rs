@@ -6,6 +6,7 @@ use super::{
     machines::{assert_contains, working_cluster, working_member},
 };
 use alloy_primitives::B256;
+use blockraft_node::unix_now_seconds;
 use serde_json::{Value, json};
 use std::{fs, net::TcpListener, path::Path};
 
@@ -305,6 +306,9 @@ fn recovery_takes_its_prefix_over_or_says_how() {
         place.append("prod/cluster.toml", SCHEDULE);
         place.prepend_state("unfinished-restore = ''\n");
         place.respond("ListPrefix", &listing(&["192.0.2.1:8645"]));
+        place.report_backups(&json!({
+            "url": "s3://backups/chain", "intervalSeconds": 3600, "newestSavedAt": unix_now_seconds(),
+        }));
         if !is_bucket_working {
             place.fail("TakeOverPrefix", "access is denied");
         }
