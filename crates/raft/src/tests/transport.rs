@@ -76,6 +76,26 @@ async fn fast_responses_overtake_slow_ones_on_one_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn request_in_flight_gets_its_response_after_the_peers_address_has_changed() {
+    let (server, _spawner) = transport(TEST_CLUSTER_ID, 1);
+    let gate = Arc::new(Semaphore::new(0));
+    let first = serve(&server, Arc::new(GatedEchoHandler(Arc::clone(&gate)))).await;
+    let second = serve(&server, Arc::new(EchoHandler)).await;
+    let (client, _spawner) = transport(TEST_CLUSTER_ID, 2);
+    client.set_address(1, &first);
+
+    let mut slow = send_text(&client, 1, "slow").boxed();
+    assert!(futures::poll!(&mut slow).is_pending());
+    assert_eq!(send_text(&client, 1, "sent later").await, Ok(Bytes::from("sent later")));
+    client.set_address(1, &second);
+    // Only the second address responds to this at once.
+    assert_eq!(send_text(&client, 1, "slow").await, Ok(Bytes::from("slow")));
+
+    gate.add_permits(1);
+    assert_eq!(slow.await, Ok(Bytes::from("slow")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn transport_failures_have_distinct_errors() {
     let (server, _spawner) = transport(TEST_CLUSTER_ID, 1);
     let gate = Arc::new(Semaphore::new(0));

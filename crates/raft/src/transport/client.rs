@@ -166,15 +166,16 @@ impl PeerTransport {
         self.inner.peers.lock().dial_policy.clone()
     }
 
-    /// Sets a peer's address from the cluster's membership. Links to its previous address are
-    /// dropped.
+    /// Sets a peer's address from the cluster's membership. Links that dial other addresses take no
+    /// more requests.
     pub fn set_address(&self, peer: NodeId, address: &str) {
         let mut peers = self.inner.peers.lock();
         if peers.addresses.get(&peer).is_some_and(|known| known == address) {
             return;
         }
         peers.addresses.insert(peer, address.to_owned());
-        peers.links.retain(|(node, _), _| *node != peer);
+        let addresses = peers.dial_addresses(peer);
+        peers.links.retain(|(node, _), link| *node != peer || link.addresses == addresses);
     }
 
     /// Sets the members whose release is too old for this cluster. They get no entries, heartbeats,

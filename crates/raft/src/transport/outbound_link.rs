@@ -1,5 +1,6 @@
 //! The outbound link to one peer on one plane. Its task connects on the first request, writes
-//! requests, and delivers responses. It exits when its queue is dropped or the node stops.
+//! requests, and delivers responses. It exits when the node stops, or when its queue is dropped and
+//! no request waits for a response.
 
 use super::{
     HandshakeRejection, PeerTrafficClass, PeerTransportConfig, PeerTransportError,
@@ -22,6 +23,9 @@ use tokio::{
     sync::{mpsc, oneshot},
 };
 use tokio_util::sync::CancellationToken;
+
+/// The interval at which a link that was replaced checks whether it still has requests in flight.
+const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request that is queued on an outbound link.
 pub(super) struct QueuedPeerRequest {
@@ -161,7 +165,7 @@ impl OutboundLinkTask {
         }
     }
 
-    /// Serves requests on one connection until it closes.
+    /// Serves requests on one connection until it closes, or the link has been replaced.
     async fn serve_connection(
         &self,
         stream: tls::MaybeTlsStream,
@@ -173,11 +177,19 @@ impl OutboundLinkTask {
             last_response_at: Instant::now(),
         });
         let (read, write) = split(stream.socket);
+        let write = async {
+            self.write_requests(BufWriter::new(write), first, queue, &pending).await?;
+            // The peer may act on a request that was sent, so its caller needs the response.
+            while !pending.lock().requests.is_empty() {
+                sleep(DRAIN_CHECK_INTERVAL).await;
+            }
+            Ok(())
+        };
         let ended = tokio::select! {
             biased;
             result = self.read_responses(read, &pending) => result,
             result = self.expire_requests(&pending) => result,
-            result = self.write_requests(BufWriter::new(write), first, queue, &pending) => result,
+            result = write => result,
         };
         let lost = std::mem::take(&mut pending.lock().requests);
         if let Err(error) = ended {
