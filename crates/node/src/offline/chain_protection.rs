@@ -27,6 +27,9 @@ pub struct ChainProtection {
     /// The last log entry that was considered. Of two members, the later position is the newer.
     #[serde(default)]
     pub log_position: Option<RaftLogPosition>,
+    /// The random id of the log's first leadership, which tells apart two chains of one genesis.
+    #[serde(default)]
+    pub founding_id: Option<u64>,
     /// Whether a leader has confirmed that no later change exists.
     #[serde(default)]
     pub is_current: bool,
@@ -43,9 +46,12 @@ impl ChainProtection {
         settings: &ReplicatedSettings,
         log_position: Option<RaftLogPosition>,
     ) -> Self {
+        let leaderships = &settings.stored_form().leaderships;
+        let founding = leaderships.first().filter(|_| !leaderships.may_have_evicted_term(0));
         Self {
             genesis_hash,
             log_position,
+            founding_id: founding.map(|record| record.id),
             is_current: false,
             key_table: settings.stored_form().key_table.clone(),
             allowlists: settings.effective_allowlists(),

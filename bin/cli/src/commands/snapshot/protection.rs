@@ -65,7 +65,7 @@ pub(super) fn key_names(protection: &ChainProtection) -> Vec<&str> {
 }
 
 fn read_running_member(datadir: &Path) -> anyhow::Result<ChainProtection> {
-    // A list of the keys waits until the member has applied all that its leader has committed.
+    // Listing the keys waits until the member has applied every committed entry.
     let listed = create_runtime()?.block_on(operator_api::send_key_command(datadir, None))?;
     let position = LiveBackupSource::connect(datadir)?.fetch_position()?;
 

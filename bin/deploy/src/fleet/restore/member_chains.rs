@@ -71,8 +71,12 @@ impl MemberChains {
             let is_backup_newer = log_position(&verified["protection"])
                 > log_position(&kept.value())
                 && verified["block"].as_u64() >= head;
-            // A chain that has never been restored, and is behind its backup, was founded anew.
-            let is_new_chain = kept.generation == 0 && verified["block"].as_u64() > head;
+            // A chain that has never been restored, and does not continue the backup, is a new one.
+            let founding_id = kept.value()["foundingId"].take();
+            let has_other_log =
+                !founding_id.is_null() && founding_id != verified["protection"]["foundingId"];
+            let is_new_chain =
+                kept.generation == 0 && (has_other_log || verified["block"].as_u64() > head);
             let is_blank = is_new_chain && is_unprotected(&kept.value());
             !is_blank && (kept.is_complete || !is_backup_newer)
         })
@@ -149,16 +153,18 @@ mod tests {
 
     #[test]
     fn new_chain_without_protection_does_not_replace_that_of_a_backup() {
-        let backup =
-            json!({ "block": 900, "protection": { "logPosition": { "term": 1, "index": 9 } } });
-        for (case, head, has_had_keys, allowlists, is_kept) in [
-            ("a new, empty chain", 4, false, json!({}), false),
-            ("its allowlist was lifted", 950, false, json!({}), true),
-            ("its last key was revoked", 4, true, json!({}), true),
-            ("it has an allowlist", 4, false, json!({ "senders": [] }), true),
+        let protection = json!({ "logPosition": { "term": 1, "index": 9 }, "foundingId": 70 });
+        let backup = json!({ "block": 900, "protection": protection });
+        for (case, head, founding_id, has_had_keys, allowlists, is_kept) in [
+            ("a new, empty chain", 4, 71, false, json!({}), false),
+            ("a new chain that has outgrown the backup", 950, 71, false, json!({}), false),
+            ("its allowlist was lifted", 950, 70, false, json!({}), true),
+            ("its last key was revoked", 4, 71, true, json!({}), true),
+            ("it has an allowlist", 4, 71, false, json!({ "senders": [] }), true),
         ] {
             let present = json!({
                 "logPosition": { "term": 2, "index": 5 },
+                "foundingId": founding_id,
                 "keyTable": { "keys": [], "hasHadKeys": has_had_keys },
                 "allowlists": allowlists,
             });
