@@ -86,12 +86,17 @@ impl Plan {
             self.shortened_retentions.join("; ")
         );
 
-        terminal_output::print_progress("Type yes to shorten the retention:");
-        let mut answer = String::new();
-        io::stdin().read_line(&mut answer)?;
-        ensure!(answer.trim().eq_ignore_ascii_case("yes"), "no machine was changed");
+        ensure!(operator_agrees("shorten the retention")?, "no machine was changed");
         Ok(())
     }
+}
+
+/// Asks the operator at the terminal to confirm an action.
+pub(super) fn operator_agrees(action: &str) -> io::Result<bool> {
+    terminal_output::print_progress(&format!("Type yes to {action}:"));
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    Ok(answer.trim().eq_ignore_ascii_case("yes"))
 }
 
 /// Fails if a machine is to get a certificate for HTTPS that clients would refuse.

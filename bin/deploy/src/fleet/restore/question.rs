@@ -357,10 +357,7 @@ fn ask(is_confirmed: bool) -> anyhow::Result<()> {
         io::stdin().is_terminal(),
         "nothing was changed: give --yes to go on without a question"
     );
-    terminal_output::print_progress("Type yes to go on:");
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    ensure!(answer.trim().eq_ignore_ascii_case("yes"), "nothing was changed");
+    ensure!(plan::operator_agrees("go on")?, "nothing was changed");
     Ok(())
 }
 
