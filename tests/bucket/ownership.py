@@ -75,6 +75,34 @@ def check_copies(place: Workplace) -> None:
     assert urls(place, prefix) == [first, second, third]
 
 
+def check_images(place: Workplace) -> None:
+    """Disks that have gone back, as in an image of them, delete no backup of the history that they lack."""
+    with place.chain("imaged") as chain:
+        chain.grow()
+        chain.save()
+        chain.process.stop(SIGKILL)
+    copy_directory(place, "imaged", "image")
+    with place.chain("imaged") as chain:
+        chain.grow()
+        saved = chain.save("--keep", 1)["file"]
+
+    # The directory itself stays, with the time of its creation.
+    for path in (place.work / "imaged").iterdir():
+        (shutil.rmtree if path.is_dir() else os.remove)(path)
+    for path in (place.work / "image").iterdir():
+        path.rename(place.work / "imaged" / path.name)
+
+    with place.chain("imaged") as chain:
+        place.refused("less of the log", *chain.save_command("--keep", 1))
+        block = chain.grow(5)
+        place.refused("another history", *chain.save_command("--keep", 1))
+        place.refused("another history", "snapshot", "check", chain.url, "--datadir", "imaged")
+        assert not place.run("snapshot", "take-over", chain.url, "--datadir", "imaged")["wasWriter"]
+        later = chain.save("--keep", 1)["file"]
+    assert urls(place, chain.url) == [saved, later]
+    assert place.verified_blocks(chain.url)[-1] == block
+
+
 def check_new_chain(place: Workplace) -> None:
     """A chain that was founded again from the same genesis can neither save to the prefix nor take it over."""
     prefix, port = "s3://backups/founded", free_ports(2)
@@ -222,6 +250,7 @@ def check_replaced_members(place: Workplace) -> None:
 
 CHECKS = [
     check_copies,
+    check_images,
     check_new_chain,
     check_manual_backups,
     check_moved_member,

@@ -2,14 +2,15 @@
 //! variables lead to.
 
 use crate::{
+    history::AppliedLog,
     layout,
     object_store::try_conditional_write,
     prefix::{BackupPrefix, WriterChange},
     retention::BackupRetention,
     s3_client::S3Client,
-    save::{SavedBucketBackup, save},
+    save::{SavedBucketBackup, UploadedChain, save},
     series::StoredBackup,
-    writer::ClusterIdentity,
+    writer::{ClusterIdentity, RunningCluster},
 };
 use alloy_primitives::B64;
 use anyhow::{Context, bail, ensure};
@@ -25,7 +26,7 @@ use blockraft_storage::{
     MarkerFile, NodeIdentity, read_datadir_identity,
     state_transfer::{
         StateTransferProgress, StateTransferSource,
-        backup::{BackupSource, save_backup_to_remote},
+        backup::{BackupSource, SavedRemoteBackup, save_backup_to_remote},
     },
 };
 use serde::{Serialize, de::IgnoredAny};
@@ -60,7 +61,10 @@ pub fn save_to_bucket(
     let prefix = open_prefix(url)?;
     let cluster = identify_cluster(source)?;
     save(&prefix, &cluster, retention, B64::random().into(), &mut |files, base| {
-        Ok(save_backup_to_remote(source, files, base, progress)?)
+        let SavedRemoteBackup { manifest, saved } =
+            save_backup_to_remote(source, files, base, progress)?;
+        let last_entry = AppliedLog::at(&manifest.read_remote_position(files)?)?.last_entry();
+        Ok(UploadedChain { manifest, saved, last_entry })
     })
 }
 
@@ -87,7 +91,7 @@ pub fn take_over_prefix(
     if let Some(backup) = continued.as_ref().or(newest.as_ref())
         && backup.record.manifest.genesis_hash() == genesis_hash
     {
-        ensure_continues(source, &cluster, backup)?;
+        ensure_continues(source, &cluster.identity, backup)?;
     }
     try_writes(&prefix)?;
     let WriterChange { record, was_writer } =
@@ -101,7 +105,11 @@ pub fn check_prefix(url: &BucketUrl, source: Option<&mut LiveBackupSource>) -> a
     let prefix = open_prefix(url)?;
     prefix.list_series()?;
     if let Some(source) = source {
-        prefix.destination(&identify_cluster(source)?)?;
+        let cluster = identify_cluster(source)?;
+        let series = prefix.destination(&cluster)?.series;
+        if let Some(newest) = series.read_newest_unless_archived()? {
+            prefix.has_reached(&cluster, &newest)?;
+        }
     }
     try_writes(&prefix)
 }
@@ -138,7 +146,7 @@ pub(crate) fn open_prefix(url: &BucketUrl) -> anyhow::Result<BackupPrefix> {
 }
 
 /// Returns the cluster of a running member.
-pub(crate) fn identify_cluster(source: &mut LiveBackupSource) -> anyhow::Result<ClusterIdentity> {
+pub(crate) fn identify_cluster(source: &mut LiveBackupSource) -> anyhow::Result<RunningCluster> {
     let datadir = source.datadir().to_owned();
     let NodeIdentity { cluster_id, node_id } = read_datadir_identity(&datadir)?;
     let report = await_placement(&datadir, node_id)?;
@@ -150,7 +158,10 @@ pub(crate) fn identify_cluster(source: &mut LiveBackupSource) -> anyhow::Result<
             member.raft_addr = None;
         }
     }
-    Ok(ClusterIdentity { cluster_id, chain_id: report.chain_id, members })
+    Ok(RunningCluster {
+        identity: ClusterIdentity { cluster_id, chain_id: report.chain_id, members },
+        log: AppliedLog::at(&source.fetch_position()?)?,
+    })
 }
 
 /// Fails for a cluster that was founded from the genesis, and so only looks like that of a backup.

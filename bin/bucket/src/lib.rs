@@ -8,6 +8,7 @@
 //! **Invariants**
 //! - A prefix has one writer, which changes only by a take-over. Its newest backup is the writer's
 //!   newest, whatever the clocks say.
+//! - Each backup of a series continues the log of the one before it.
 //! - No object's content is ever changed. A save adds its files, verifies them, and creates its
 //!   record last, only if no other save has created a record with that number.
 //! - A save deletes objects only in its own series, and none that a kept or later backup needs.
@@ -18,6 +19,7 @@
 //! is one run of a save. `layout.rs` has the keys.
 
 mod commands;
+mod history;
 mod http_client;
 mod layout;
 mod listing;

@@ -1,11 +1,12 @@
 //! A prefix of a bucket: which cluster may save there, and which backup is its newest.
 
 use crate::{
+    history::{AppliedLog, EntryPresence},
     layout,
     object_files::SeriesFiles,
     object_store::ObjectStore,
     series::{BackupSeries, StoredBackup},
-    writer::{BackupId, ClusterIdentity, WRITER_RECORD_VERSION, WriterRecord},
+    writer::{BackupId, ClusterIdentity, RunningCluster, WRITER_RECORD_VERSION, WriterRecord},
 };
 use alloy_primitives::B256;
 use anyhow::{Context, bail, ensure};
@@ -17,8 +18,10 @@ use std::sync::Arc;
 /// The number of times that a change of the writer's record is tried while others change it too.
 const WRITER_CHANGE_ATTEMPT_COUNT: usize = 4;
 const CONTESTED: &str = "other commands keep changing the prefix's writer: repeat this command";
+/// Describes a cluster that differs only in its log, as an image of the disks or their past does.
+const TWIN: &str = "a cluster at this one's addresses and disks, but";
 /// The age at which the writer's record is uploaded again, so that no lifecycle rule archives it.
-pub(crate) const WRITER_RENEWAL_SECONDS: u64 = 6 * 3600;
+const WRITER_RENEWAL_SECONDS: u64 = 6 * 3600;
 
 /// The backups of one chain.
 #[derive(Clone, Debug)]
@@ -151,10 +154,13 @@ impl BackupPrefix {
     ///
     /// # Errors
     /// [`ForeignPrefixError`] if it may not.
-    pub(crate) fn destination(&self, cluster: &ClusterIdentity) -> anyhow::Result<SaveDestination> {
+    pub(crate) fn destination(&self, cluster: &RunningCluster) -> anyhow::Result<SaveDestination> {
         if let Some(writer) = self.read_writer()? {
-            if !cluster.is_same_as(&writer.record.cluster) {
+            if !cluster.identity.is_same_as(&writer.record.cluster) {
                 bail!(self.refusal(describe_writer(&writer.record)));
+            }
+            if cluster.log.find(writer.record.last_entry) != EntryPresence::Applied {
+                bail!(self.refusal(format!("{TWIN} with a log that this member lacks")));
             }
             let series = self.series(&writer.record.series);
             return Ok(SaveDestination { series, right: SaveRight::Writer(Box::new(writer)) });
@@ -162,8 +168,9 @@ impl BackupPrefix {
 
         let newest = self.read_newest_of_each_series()?;
         let Some(other) = newest.last() else {
-            let member = *cluster.members.keys().next().expect("the source is a member");
-            let series = self.series(&layout::series_name(cluster.cluster_id, member));
+            let ClusterIdentity { cluster_id, members, .. } = &cluster.identity;
+            let member = *members.keys().next().expect("the source is a member");
+            let series = self.series(&layout::series_name(*cluster_id, member));
             return Ok(SaveDestination { series, right: SaveRight::Unclaimed });
         };
         let Some(series) = find_unrecorded_series(cluster, &newest)? else {
@@ -173,9 +180,29 @@ impl BackupPrefix {
         Ok(SaveDestination { series, right })
     }
 
+    /// Returns whether a member of the writer has applied all that the writer's newest backup has.
+    ///
+    /// # Errors
+    /// [`ForeignPrefixError`] if its log has parted from that of the backup.
+    pub(crate) fn has_reached(
+        &self,
+        cluster: &RunningCluster,
+        backup: &StoredBackup,
+    ) -> anyhow::Result<bool> {
+        match cluster.log.find(backup.record.last_entry) {
+            EntryPresence::Applied => Ok(true),
+            EntryPresence::NotReached => Ok(false),
+            EntryPresence::Replaced => {
+                bail!(
+                    self.refusal(format!("{TWIN} with another history, which has saved {backup}"))
+                )
+            }
+        }
+    }
+
     /// Checks again that a cluster may save, and records its present members as the writer. Returns
     /// its series.
-    pub(crate) fn confirm_writer(&self, cluster: &ClusterIdentity) -> anyhow::Result<BackupSeries> {
+    pub(crate) fn confirm_writer(&self, cluster: &RunningCluster) -> anyhow::Result<BackupSeries> {
         for _ in 0..WRITER_CHANGE_ATTEMPT_COUNT {
             let SaveDestination { series, right } = self.destination(cluster)?;
             let is_recorded = match right {
@@ -197,7 +224,7 @@ impl BackupPrefix {
     /// `nonce` is a random number that names the series.
     pub(crate) fn take_over(
         &self,
-        cluster: &ClusterIdentity,
+        cluster: &RunningCluster,
         genesis_hash: B256,
         from: Option<&StoredBackup>,
         nonce: u64,
@@ -205,7 +232,7 @@ impl BackupPrefix {
         for _ in 0..WRITER_CHANGE_ATTEMPT_COUNT {
             let writer = self.read_writer()?;
             let mut newest = match &writer {
-                Some(writer) if cluster.is_same_as(&writer.record.cluster) => {
+                Some(writer) if self.is_writer(cluster, &writer.record)? => {
                     return Ok(WriterChange { record: writer.record.clone(), was_writer: true });
                 }
                 Some(writer) => Vec::from_iter(self.newest_of_writer(&writer.record)?),
@@ -218,10 +245,9 @@ impl BackupPrefix {
 
             // If the backup that would prove it is unreadable, a new series is the safe choice.
             let own = writer.is_none().then(|| find_unrecorded_series(cluster, &newest).ok());
-            let series = own
-                .flatten()
-                .flatten()
-                .unwrap_or_else(|| self.series(&layout::series_name(cluster.cluster_id, nonce)));
+            let series = own.flatten().flatten().unwrap_or_else(|| {
+                self.series(&layout::series_name(cluster.identity.cluster_id, nonce))
+            });
             let only = newest.first().filter(|_| newest.len() == 1);
             let record = new_record(&series, cluster, from.or(only).map(StoredBackup::id));
             if self.create_writer(writer.map_or(1, |writer| writer.number + 1), &record)? {
@@ -231,10 +257,20 @@ impl BackupPrefix {
         bail!(CONTESTED)
     }
 
+    /// Returns whether a cluster is the recorded one, and has all that was saved to its series.
+    fn is_writer(&self, cluster: &RunningCluster, writer: &WriterRecord) -> anyhow::Result<bool> {
+        if !cluster.identity.is_same_as(&writer.cluster) {
+            return Ok(false);
+        }
+        let newest = self.series(&writer.series).read_newest_unless_archived()?;
+        let entries = [writer.last_entry, newest.and_then(|backup| backup.record.last_entry)];
+        Ok(entries.into_iter().all(|entry| cluster.log.find(entry) == EntryPresence::Applied))
+    }
+
     /// Fails if the prefix has backups, and they are of another chain.
     fn ensure_same_chain(
         &self,
-        cluster: &ClusterIdentity,
+        cluster: &RunningCluster,
         genesis_hash: B256,
         writer: Option<&StoredWriter>,
         newest: &[StoredBackup],
@@ -248,7 +284,7 @@ impl BackupPrefix {
             "{url} has the backups of a chain with another genesis: give this chain its own prefix"
         );
         let recorded = writer.and_then(|writer| writer.record.cluster.chain_id);
-        if let Some((recorded, own)) = recorded.zip(cluster.chain_id) {
+        if let Some((recorded, own)) = recorded.zip(cluster.identity.chain_id) {
             ensure!(
                 recorded == own,
                 "{url} has the backups of chain {recorded}, and this is chain {own}: give it its own \
@@ -279,9 +315,9 @@ impl BackupPrefix {
     fn update_writer(
         &self,
         writer: StoredWriter,
-        cluster: &ClusterIdentity,
+        cluster: &RunningCluster,
     ) -> anyhow::Result<bool> {
-        let cluster = cluster.completed_from(&writer.record.cluster);
+        let cluster = cluster.identity.completed_from(&writer.record.cluster);
         if cluster != writer.record.cluster {
             return self
                 .create_writer(writer.number + 1, &WriterRecord { cluster, ..writer.record });
@@ -310,14 +346,15 @@ impl BackupPrefix {
 
 fn new_record(
     series: &BackupSeries,
-    cluster: &ClusterIdentity,
+    cluster: &RunningCluster,
     continues: Option<BackupId>,
 ) -> WriterRecord {
     WriterRecord {
         version: WRITER_RECORD_VERSION,
         series: series.name.clone(),
-        cluster: cluster.clone(),
+        cluster: cluster.identity.clone(),
         continues,
+        last_entry: cluster.log.last_entry(),
     }
 }
 
@@ -334,11 +371,12 @@ fn describe_writer(writer: &WriterRecord) -> String {
 }
 
 /// Returns a cluster's series in a prefix without a writer. The last backup of each series has the
-/// addresses of the cluster that has saved it.
+/// addresses and the log of the cluster that has saved it.
 fn find_unrecorded_series(
-    cluster: &ClusterIdentity,
+    cluster: &RunningCluster,
     newest: &[StoredBackup],
 ) -> anyhow::Result<Option<BackupSeries>> {
+    let RunningCluster { identity: cluster, log } = cluster;
     let name_start = layout::series_name_start(cluster.cluster_id);
     for backup in newest.iter().rev() {
         let ids = &backup.record.members;
@@ -357,6 +395,9 @@ fn find_unrecorded_series(
                 backup.url()
             )
         })?;
+        if log.find(AppliedLog::at(&position)?.last_entry()) == EntryPresence::Replaced {
+            continue;
+        }
         let mut addresses = member_addresses(&position)?;
         let members = ids
             .iter()

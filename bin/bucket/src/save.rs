@@ -1,18 +1,17 @@
 //! Adds the next backup to the series of a prefix's writer.
 
 use crate::{
+    history::LogEntryId,
     layout::{self, ABANDONED_ATTEMPT_SECONDS},
     object_files::SeriesFiles,
     object_store::{CreationOutcome, ListedObject, StorageTier, try_conditional_write},
     prefix::{BackupPrefix, ForeignPrefixError, SaveDestination, SaveRight},
     retention::{self, BackupRetention},
-    series::{BackupRecord, BackupSeries, RECORD_VERSION},
-    writer::ClusterIdentity,
+    series::{BackupRecord, BackupSeries, RECORD_VERSION, StoredBackup},
+    writer::RunningCluster,
 };
-use anyhow::{anyhow, bail, ensure};
-use blockraft_storage::state_transfer::backup::{
-    BackupManifest, RemoteBackupStore, SavedBackup, SavedRemoteBackup,
-};
+use anyhow::{Context, anyhow, bail, ensure};
+use blockraft_storage::state_transfer::backup::{BackupManifest, RemoteBackupStore, SavedBackup};
 use std::{collections::BTreeSet, sync::Arc};
 
 /// The number of files at which everything is saved again. It bounds the size of a record and of a
@@ -22,8 +21,15 @@ const OVERTAKEN: &str =
     "another save to this bucket has finished first: use its backup, or repeat this command";
 
 /// Adds and verifies the files that the previous backup lacks, or without one, all files.
-pub(crate) type ChainUpload<'a> = dyn FnMut(&Arc<dyn RemoteBackupStore>, Option<&BackupManifest>) -> anyhow::Result<SavedRemoteBackup>
+pub(crate) type ChainUpload<'a> = dyn FnMut(&Arc<dyn RemoteBackupStore>, Option<&BackupManifest>) -> anyhow::Result<UploadedChain>
     + 'a;
+
+/// The verified files of a backup that has no record yet.
+pub(crate) struct UploadedChain {
+    pub(crate) manifest: BackupManifest,
+    pub(crate) saved: SavedBackup,
+    pub(crate) last_entry: Option<LogEntryId>,
+}
 
 /// A backup that was added to a bucket.
 #[derive(Debug)]
@@ -43,7 +49,7 @@ pub struct SavedBucketBackup {
 /// No error changes an existing backup.
 pub(crate) fn save(
     prefix: &BackupPrefix,
-    cluster: &ClusterIdentity,
+    cluster: &RunningCluster,
     retention: BackupRetention,
     nonce: u64,
     upload: &mut ChainUpload<'_>,
@@ -59,8 +65,19 @@ pub(crate) fn save(
     }
 
     let records = series.list_records()?;
-    let previous = records.last_key_value();
-    let number = previous.map_or(1, |(previous, _)| previous + 1);
+    let number = records.last_key_value().map_or(1, |(previous, _)| previous + 1);
+    let previous = match records.last_key_value() {
+        Some((previous, listed)) => read_previous(&series, *previous, listed, &mut warnings)?,
+        None => None,
+    };
+    if let Some(previous) = &previous {
+        ensure!(
+            prefix.has_reached(cluster, previous)?,
+            "this member has applied less of the log than {previous} has. If it lags, save on the \
+             leader. If it leads, then its disks have gone back, or an image of them saves there: \
+             restore that backup, or stop the image and run `blockraft snapshot take-over`"
+        );
+    }
     let kept = retention.apply(retention::read_kept_backups(&series, &records)?, number);
 
     let listing = series.list_data()?;
@@ -70,20 +87,23 @@ pub(crate) fn save(
         warnings.push(format!("cannot delete the files of an interrupted save: {error:#}"));
     }
     let base = match previous {
-        Some((previous, listed)) => {
-            read_base(&series, *previous, listed, &listing.objects, &mut warnings)?
-        }
+        Some(previous) => usable_base(previous, &listing.objects, &mut warnings)?,
         None => None,
     };
     drop(listing);
 
     let name = layout::attempt_name(number, nonce);
     let attempt = SaveAttempt { prefix, cluster, series, number, name };
-    let SavedRemoteBackup { manifest, saved } =
+    let UploadedChain { manifest, saved, last_entry } =
         attempt.upload(upload, base.as_ref()).map_err(|error| attempt.give_up(error))?;
-    let members = cluster.members.keys().copied().collect();
-    let record =
-        BackupRecord { version: RECORD_VERSION, saved_at, members, manifest, kept: Some(kept) };
+    let record = BackupRecord {
+        version: RECORD_VERSION,
+        saved_at,
+        members: cluster.identity.members.keys().copied().collect(),
+        manifest,
+        kept: Some(kept),
+        last_entry,
+    };
     attempt.publish(&record)?;
 
     if let Err(error) = retention::delete_unkept_backups(&attempt.series, number, &record) {
@@ -92,29 +112,36 @@ pub(crate) fn save(
     Ok(SavedBucketBackup { url: attempt.series.url(number), saved, warnings })
 }
 
-/// Returns the files of the previous backup if a save may build on them, and else warns why not.
-fn read_base(
+/// Reads the last backup of a series, or warns that its record is archived.
+fn read_previous(
     series: &BackupSeries,
     number: u64,
     listed: &ListedObject,
+    warnings: &mut Vec<String>,
+) -> anyhow::Result<Option<StoredBackup>> {
+    if series.is_record_archived(number, listed)? {
+        warnings.push(archived_warning(&series.url(number)));
+        return Ok(None);
+    }
+    series.read(number, listed)?.context(OVERTAKEN).map(Some)
+}
+
+fn archived_warning(url: &str) -> String {
+    format!(
+        "{url} is archived, as by a lifecycle rule, so everything was saved: exempt the prefix from \
+         that rule"
+    )
+}
+
+/// Returns the files of the previous backup if a save may build on them, and else warns why not.
+fn usable_base(
+    previous: StoredBackup,
     objects: &[ListedObject],
     warnings: &mut Vec<String>,
 ) -> anyhow::Result<Option<BackupManifest>> {
-    let url = series.url(number);
-    let archived = format!(
-        "{url} is archived, as by a lifecycle rule, so everything was saved: exempt the prefix from \
-         that rule"
-    );
-    if series.is_record_archived(number, listed)? {
-        warnings.push(archived);
-        return Ok(None);
-    }
-    let Some(previous) = series.read(number, listed)? else { bail!(OVERTAKEN) };
-    let manifest = previous.record.manifest;
-
-    if let Some(file) =
-        layout::find_incomplete_file(manifest.files(), objects, previous.completed_at)
-    {
+    let url = previous.url();
+    let StoredBackup { series, record: BackupRecord { manifest, .. }, completed_at, .. } = previous;
+    if let Some(file) = layout::find_incomplete_file(manifest.files(), objects, completed_at) {
         warnings.push(format!("{file} of {url} is missing or changed, so everything was saved"));
         return Ok(None);
     }
@@ -128,7 +155,7 @@ fn read_base(
             }
         };
         if !is_readable {
-            warnings.push(archived);
+            warnings.push(archived_warning(&url));
             return Ok(None);
         }
     }
@@ -138,7 +165,7 @@ fn read_base(
 /// One run of a save, which competes with others for the next number of a series.
 struct SaveAttempt<'a> {
     prefix: &'a BackupPrefix,
-    cluster: &'a ClusterIdentity,
+    cluster: &'a RunningCluster,
     series: BackupSeries,
     number: u64,
     name: String,
@@ -150,7 +177,7 @@ impl SaveAttempt<'_> {
         &self,
         upload: &mut ChainUpload<'_>,
         base: Option<&BackupManifest>,
-    ) -> anyhow::Result<SavedRemoteBackup> {
+    ) -> anyhow::Result<UploadedChain> {
         if base.is_none() {
             // The object has the name of an unused piece, and is deleted as such.
             let trial = layout::piece_name(&format!("{}-trial", self.name), 0);

@@ -10,7 +10,8 @@
 use crate::{
     commands::{ensure_is_prefix, identify_cluster, open_prefix},
     layout,
-    prefix::{ForeignPrefixError, WRITER_RENEWAL_SECONDS},
+    prefix::{BackupPrefix, ForeignPrefixError},
+    writer::RunningCluster,
 };
 use anyhow::{Context, bail};
 use blockraft_host::running_program::running_program_command;
@@ -27,7 +28,7 @@ use std::{
     process::Stdio,
     sync::Arc,
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 use tokio::runtime::Runtime;
 
@@ -35,6 +36,8 @@ use tokio::runtime::Runtime;
 const TICK: Duration = Duration::from_secs(1);
 /// The delay after a failure, and between two looks at the bucket while a backup is due.
 const RETRY_SECONDS: u64 = 30;
+/// The longest time for which a leader does not notice that it has lost its bucket or its prefix.
+const LEADER_LOOK_SECONDS: u64 = 60;
 /// The delay while the prefix belongs to another cluster.
 const FOREIGN_PREFIX_RETRY_SECONDS: u64 = 10;
 /// The number of earlier refusals after which that delay applies. A restore takes the prefix over
@@ -115,6 +118,13 @@ struct BackupSchedule {
     runtime: Runtime,
 }
 
+/// The last of the saves that have failed in a row, while a backup is still due.
+struct FailedSave {
+    cause: String,
+    count: u32,
+    retry_at: Instant,
+}
+
 /// The facts about the cluster whose change makes the schedule look at the bucket.
 #[derive(PartialEq, Eq)]
 struct ClusterView {
@@ -127,7 +137,8 @@ struct ClusterView {
 impl BackupSchedule {
     fn run(self) {
         let interval = self.status.lock().interval_seconds;
-        let mut failure_count = 0;
+        let mut refusal_count = 0;
+        let mut failed_save = None;
         loop {
             let Some(view) = self.view_cluster() else {
                 thread::sleep(TICK);
@@ -135,19 +146,16 @@ impl BackupSchedule {
             };
             self.write_status();
 
-            let result = self.save_if_due(view.is_leader, interval);
-            failure_count = if result.is_ok() { 0 } else { failure_count + 1 };
+            let result = self.save_if_due(view.is_leader, interval, &mut failed_save);
+            let is_refused = result.as_ref().is_err_and(anyhow::Error::is::<ForeignPrefixError>);
+            refusal_count = if is_refused { refusal_count + 1 } else { 0 };
             let pause = match &result {
-                Err(error) if error.is::<ForeignPrefixError>() => {
-                    let is_recent = failure_count <= FOREIGN_PREFIX_QUICK_RETRY_COUNT;
-                    if is_recent { 1 } else { FOREIGN_PREFIX_RETRY_SECONDS }
-                }
-                _ => {
-                    let age = result.as_ref().ok().copied().flatten();
-                    pause_seconds(age, interval, failure_count)
-                }
+                Ok(age) => pause_seconds(*age, interval, view.is_leader),
+                Err(_) if !is_refused => RETRY_SECONDS.min(interval),
+                Err(_) if refusal_count <= FOREIGN_PREFIX_QUICK_RETRY_COUNT => 1,
+                Err(_) => FOREIGN_PREFIX_RETRY_SECONDS,
             };
-            self.record_outcome(result.err());
+            self.record_outcome(result.err(), failed_save.as_ref());
 
             for _ in 0..pause {
                 thread::sleep(TICK);
@@ -171,14 +179,34 @@ impl BackupSchedule {
     }
 
     /// Returns the age of the cluster's newest backup afterwards, in seconds.
-    fn save_if_due(&self, is_leader: bool, interval: u64) -> anyhow::Result<Option<u64>> {
+    fn save_if_due(
+        &self,
+        is_leader: bool,
+        interval: u64,
+        failed_save: &mut Option<FailedSave>,
+    ) -> anyhow::Result<Option<u64>> {
         let age = self.look_at_bucket(is_leader)?;
         if !is_leader || seconds_until_due(age, interval) > 0 {
+            *failed_save = None;
             return Ok(age);
         }
+        if failed_save.as_ref().is_some_and(|failed| Instant::now() < failed.retry_at) {
+            return Ok(age);
+        }
+
         self.status.lock().is_saving = true;
         self.write_status();
-        self.run_save()?;
+        let earlier_count = failed_save.take().map_or(0, |failed| failed.count);
+        if let Err(error) = self.run_save() {
+            let delay = Duration::from_secs(save_retry_seconds(earlier_count, interval));
+            let cause = format!("{error:#}");
+            *failed_save = Some(FailedSave {
+                cause,
+                count: earlier_count + 1,
+                retry_at: Instant::now() + delay,
+            });
+            return Err(error);
+        }
         self.look_at_bucket(is_leader)
     }
 
@@ -190,33 +218,20 @@ impl BackupSchedule {
             Err(_) if !is_leader => return Ok(None),
             cluster => cluster?,
         };
-        let series = match prefix.destination(&cluster) {
+        let age = match newest_backup_age(&prefix, &cluster, is_leader) {
             Err(error) if error.is::<ForeignPrefixError>() => {
                 self.status.lock().newest_saved_at = None;
                 return if is_leader { Err(error) } else { Ok(None) };
             }
-            destination => destination?.series,
+            age => age?,
         };
-
-        let listing = series.store.list(&series.record_folder())?;
-        let mut age = None;
-        if let Some((number, listed)) = layout::numbered_records(listing.objects).pop_last() {
-            if is_leader {
-                prefix.confirm_writer(&cluster)?;
-            }
-            if !series.is_record_archived(number, &listed)? {
-                // A record that has gone was replaced by a newer one.
-                let saved_at = series.read(number, &listed)?.map(|backup| backup.saved_at());
-                age =
-                    Some(listing.listed_at.saturating_sub(saved_at.unwrap_or(listed.modified_at)));
-            }
-        }
         self.status.lock().newest_saved_at = age.map(|age| unix_now_seconds().saturating_sub(age));
         Ok(age)
     }
 
-    fn record_outcome(&self, error: Option<anyhow::Error>) {
+    fn record_outcome(&self, error: Option<anyhow::Error>, failed_save: Option<&FailedSave>) {
         let text = error.as_ref().map(|error| format!("{error:#}"));
+        let text = text.or_else(|| failed_save.map(|failed| failed.cause.clone()));
         let earlier = std::mem::replace(&mut self.status.lock().error, text.clone());
         if let Some(error) = error {
             // The refusal of a prefix is repeated every few seconds.
@@ -268,18 +283,53 @@ impl BackupSchedule {
     }
 }
 
+/// Returns the age of a cluster's newest backup. A leader also records its members as the writer.
+fn newest_backup_age(
+    prefix: &BackupPrefix,
+    cluster: &RunningCluster,
+    is_leader: bool,
+) -> anyhow::Result<Option<u64>> {
+    let series = prefix.destination(cluster)?.series;
+    let listing = series.store.list(&series.record_folder())?;
+    let Some((number, listed)) = layout::numbered_records(listing.objects).pop_last() else {
+        return Ok(None);
+    };
+
+    let mut saved_at = None;
+    if !series.is_record_archived(number, &listed)? {
+        // A record that has gone was replaced by a newer one.
+        saved_at = Some(listed.modified_at);
+        if let Some(backup) = series.read(number, &listed)? {
+            // A follower may lag, but a backup that the leader has not reached is of another log.
+            if !prefix.has_reached(cluster, &backup)? && is_leader {
+                return Ok(None);
+            }
+            saved_at = Some(backup.saved_at());
+        }
+    }
+    if is_leader {
+        prefix.confirm_writer(cluster)?;
+    }
+    Ok(saved_at.map(|saved_at| listing.listed_at.saturating_sub(saved_at)))
+}
+
 fn seconds_until_due(newest_age: Option<u64>, interval: u64) -> u64 {
     newest_age.map_or(0, |age| interval.saturating_sub(age))
 }
 
-/// Returns the time until the next look at the bucket. It doubles with each failure in a row,
-/// because a save may fail after it has uploaded the whole chain.
-fn pause_seconds(newest_age: Option<u64>, interval: u64, failure_count: u32) -> u64 {
-    match (failure_count, seconds_until_due(newest_age, interval)) {
-        (0, 0) => (interval / 10).clamp(1, RETRY_SECONDS),
-        (0, left) => left.min(WRITER_RENEWAL_SECONDS),
-        _ => (RETRY_SECONDS << (failure_count - 1).min(5)).min(interval),
+/// Returns the time from a successful look at the bucket until the next one.
+fn pause_seconds(newest_age: Option<u64>, interval: u64, is_leader: bool) -> u64 {
+    match seconds_until_due(newest_age, interval) {
+        0 => (interval / 10).clamp(1, RETRY_SECONDS),
+        left if is_leader => left.min(LEADER_LOOK_SECONDS),
+        left => left,
     }
+}
+
+/// Returns the time from a failed save until the next one. It doubles with each earlier failure in
+/// a row, because a save may fail after it has uploaded the whole chain.
+fn save_retry_seconds(earlier_failure_count: u32, interval: u64) -> u64 {
+    (RETRY_SECONDS << earlier_failure_count.min(5)).min(interval)
 }
 
 #[cfg(test)]
@@ -287,18 +337,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bucket_is_read_when_a_backup_is_due_and_less_often_after_failures() {
-        for (case, age, failure_count, expected) in [
-            ("no backup", None, 0, 30),
-            ("a recent backup", Some(1000), 0, 2600),
-            ("a backup that is due", Some(3600), 0, 30),
-            ("a backup of this second", Some(0), 0, 3600),
-            ("a failure", Some(1000), 1, 30),
-            ("three failures", None, 3, 120),
-            ("many failures", None, 99, 960),
+    fn bucket_is_read_when_a_backup_is_due_and_by_the_leader_every_minute() {
+        for (case, age, is_leader, expected) in [
+            ("no backup", None, false, 30),
+            ("a recent backup", Some(1000), false, 2600),
+            ("a backup that is due", Some(3600), false, 30),
+            ("a leader's recent backup", Some(1000), true, 60),
+            ("a leader's backup that is nearly due", Some(3590), true, 10),
         ] {
-            assert_eq!(pause_seconds(age, 3600, failure_count), expected, "{case}");
+            assert_eq!(pause_seconds(age, 3600, is_leader), expected, "{case}");
         }
-        assert_eq!(pause_seconds(Some(0), 7 * 86_400, 0), WRITER_RENEWAL_SECONDS);
+    }
+
+    #[test]
+    fn failed_saves_are_repeated_less_and_less_often() {
+        assert_eq!([0, 2, 99].map(|count| save_retry_seconds(count, 3600)), [30, 120, 960]);
+        assert_eq!(save_retry_seconds(99, 3), 3);
     }
 }

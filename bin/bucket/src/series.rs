@@ -1,6 +1,7 @@
 //! A series of backups, and their records.
 
 use crate::{
+    history::LogEntryId,
     layout::{self, folder_key},
     object_store::{BucketListing, ListedObject, ObjectStore, StorageTier},
     writer::BackupId,
@@ -38,6 +39,8 @@ pub(crate) struct BackupRecord {
     pub(crate) manifest: BackupManifest,
     /// The backups of the series that this save has kept, with its own; `None` in release 0.9.0.
     pub(crate) kept: Option<KeptBackups>,
+    /// The last log entry that the backup includes; `None` in release 0.9.0.
+    pub(crate) last_entry: Option<LogEntryId>,
 }
 
 /// The origin of each backup of a series, by its number.
@@ -141,6 +144,16 @@ impl BackupSeries {
         let Some((number, listed)) = self.list_records()?.pop_last() else { return Ok(None) };
         let backup = self.read(number, &listed)?;
         backup.context("another save has just replaced the newest backup: try again").map(Some)
+    }
+
+    /// Reads the newest backup; `None` also if its record is archived, or has just been replaced.
+    pub(crate) fn read_newest_unless_archived(&self) -> anyhow::Result<Option<StoredBackup>> {
+        match self.list_records()?.pop_last() {
+            Some((number, listed)) if !self.is_record_archived(number, &listed)? => {
+                self.read(number, &listed)
+            }
+            _ => Ok(None),
+        }
     }
 }
 

@@ -8,15 +8,16 @@ mod bucket;
 mod clusters;
 
 use crate::{
+    history::AppliedLog,
     layout,
     prefix::{BackupPrefix, ForeignPrefixError},
     retention::BackupRetention,
     save::save,
     series::{BackupOrigin, StoredBackup},
-    writer::{ClusterIdentity, WriterRecord},
+    writer::{RunningCluster, WriterRecord},
 };
 use bucket::{ObjectChange, RequestFate, RequestTurns, SimulatedBucket, SimulatedClient};
-use clusters::{GENESIS_HASH, UNRELATED, add_member, create_clusters, upload_chain};
+use clusters::{GENESIS_HASH, UNRELATED, add_member, create_clusters, parted_log, upload_chain};
 use parking_lot::Mutex;
 use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IteratorRandom};
 use std::{
@@ -55,6 +56,35 @@ fn prefix_restores_its_writers_newest_backup_and_no_other_cluster_deletes_one() 
     }
 }
 
+#[test]
+fn image_that_lacks_the_newest_backup_deletes_nothing_and_takes_over_into_another_series() {
+    let Simulation { prefix, bucket, clusters, .. } = Simulation::new(0);
+    let with_log = |log| RunningCluster { log, ..clusters[0].clone() };
+    let retention = BackupRetention { origin: BackupOrigin::Schedule, keep: NonZeroU32::new(1) };
+    let save_as = |cluster: &RunningCluster| {
+        save(&prefix, cluster, retention, 0, &mut |store, base| {
+            upload_chain(&**store, base, 0, &cluster.log, false)
+        })
+    };
+    let before_the_image = with_log(AppliedLog { last_index: 5, ..parted_log(1) });
+    let original = with_log(parted_log(1));
+    save_as(&before_the_image).unwrap();
+    let newest = save_as(&original).unwrap().url;
+
+    bucket.lock().changes.clear();
+    let image = with_log(parted_log(2));
+    assert!(save_as(&image).unwrap_err().is::<ForeignPrefixError>());
+    assert!(save_as(&before_the_image).unwrap_err().to_string().contains("less of the log"));
+    assert!(bucket.lock().changes.is_empty());
+
+    assert!(prefix.take_over(&original, GENESIS_HASH, None, 1).unwrap().was_writer);
+    assert!(!prefix.take_over(&image, GENESIS_HASH, None, 1).unwrap().was_writer);
+    assert!(save_as(&original).unwrap_err().is::<ForeignPrefixError>());
+    save_as(&image).unwrap();
+    let (_, series, number) = layout::split_key(&newest);
+    assert!(prefix.series(series.unwrap()).find(number.unwrap()).unwrap().is_some());
+}
+
 #[derive(Clone, Copy, Debug)]
 enum CommandKind {
     Save(BackupRetention),
@@ -78,7 +108,7 @@ struct Simulation {
     bucket: Arc<Mutex<SimulatedBucket>>,
     /// The prefix, for requests that are served at once.
     prefix: BackupPrefix,
-    clusters: Vec<ClusterIdentity>,
+    clusters: Vec<RunningCluster>,
     running: Vec<RunningCommand>,
     /// The cluster that has the prefix, and its series.
     writer: Option<(usize, String)>,
@@ -140,10 +170,10 @@ impl Simulation {
             return;
         }
         let cluster = &mut self.clusters[writer];
-        let leaving = *cluster.members.keys().choose(&mut self.random).unwrap();
-        add_member(cluster, &mut self.random);
+        let leaving = *cluster.identity.members.keys().choose(&mut self.random).unwrap();
+        add_member(&mut cluster.identity, &mut self.random);
         self.prefix.confirm_writer(cluster).unwrap();
-        cluster.members.remove(&leaving);
+        cluster.identity.members.remove(&leaving);
         self.prefix.confirm_writer(cluster).unwrap();
 
         self.check_changes(writer, false);
@@ -181,7 +211,7 @@ impl Simulation {
             }
             CommandKind::Save(retention) => {
                 let saved = save(&prefix, &identity, retention, nonce, &mut |store, base| {
-                    upload_chain(&**store, base, cluster, replaces_state)
+                    upload_chain(&**store, base, cluster, &identity.log, replaces_state)
                 });
                 Ok(saved?.url)
             }
@@ -315,7 +345,7 @@ impl Simulation {
         for (cluster, identity) in self.clusters.clone().iter().enumerate() {
             let saved = save(&self.prefix, identity, retention, 0, &mut |store, base| {
                 assert_eq!(cluster, writer, "another cluster uploads");
-                upload_chain(&**store, base, cluster, false)
+                upload_chain(&**store, base, cluster, &identity.log, false)
             });
             match saved {
                 Ok(saved) => assert_eq!(cluster, writer, "{saved:?}"),

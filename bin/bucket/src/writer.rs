@@ -3,6 +3,7 @@
 //! A copy of a cluster has all of its ids. It differs only in where its members run, so the record
 //! holds each member's address and data directory.
 
+use crate::history::{AppliedLog, LogEntryId};
 use alloy_primitives::B256;
 use blockraft_node::placement::MemberPlacement;
 use blockraft_primitives::NodeId;
@@ -10,6 +11,13 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 pub(crate) const WRITER_RECORD_VERSION: u32 = 1;
+
+/// The cluster of a running member.
+#[derive(Clone, Debug)]
+pub(crate) struct RunningCluster {
+    pub(crate) identity: ClusterIdentity,
+    pub(crate) log: AppliedLog,
+}
 
 /// A cluster, and where its members run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +40,8 @@ pub(crate) struct WriterRecord {
     pub(crate) cluster: ClusterIdentity,
     /// The backup from which the writer has continued, if it has taken the prefix over.
     pub(crate) continues: Option<BackupId>,
+    /// The last entry of the writer's log when it got the prefix.
+    pub(crate) last_entry: Option<LogEntryId>,
 }
 
 /// A backup below a prefix.
@@ -136,9 +146,10 @@ mod tests {
             series: "s".to_owned(),
             cluster: cluster(&[(1, "a", 10)]),
             continues: Some(BackupId { series: "t".to_owned(), number: 3 }),
+            last_entry: Some(LogEntryId { index: 9, leadership: 70 }),
         };
         let json = format!(
-            r#"{{"version":1,"series":"s","cluster":{{"clusterId":"{}","chainId":7,"members":{{"1":{{"raftAddr":"a","directory":10}}}}}},"continues":{{"series":"t","number":3}}}}"#,
+            r#"{{"version":1,"series":"s","cluster":{{"clusterId":"{}","chainId":7,"members":{{"1":{{"raftAddr":"a","directory":10}}}}}},"continues":{{"series":"t","number":3}},"lastEntry":{{"index":9,"leadership":70}}}}"#,
             B256::ZERO
         );
         assert_eq!(serde_json::to_string(&record).unwrap(), json);

@@ -1,11 +1,14 @@
 //! The clusters of the simulation, and the backups that they upload.
 
-use crate::writer::ClusterIdentity;
+use crate::{
+    history::AppliedLog,
+    save::UploadedChain,
+    writer::{ClusterIdentity, RunningCluster},
+};
 use alloy_primitives::B256;
 use blockraft_node::placement::MemberPlacement;
-use blockraft_storage::state_transfer::backup::{
-    BackupManifest, RemoteBackupStore, SavedBackup, SavedRemoteBackup,
-};
+use blockraft_primitives::{LeadershipTable, RaftLogPosition};
+use blockraft_storage::state_transfer::backup::{BackupManifest, RemoteBackupStore, SavedBackup};
 use rand::{RngExt, rngs::SmallRng};
 use serde_json::{Value, json};
 
@@ -15,21 +18,22 @@ pub(super) const GENESIS_HASH: B256 = B256::repeat_byte(1);
 pub(super) const UNRELATED: usize = 3;
 
 /// Returns an original, its copy, a cluster that was restored on its machines, and another chain.
-pub(super) fn create_clusters(random: &mut SmallRng) -> Vec<ClusterIdentity> {
+pub(super) fn create_clusters(random: &mut SmallRng) -> Vec<RunningCluster> {
     let mut original =
         ClusterIdentity { cluster_id: B256::repeat_byte(2), chain_id: Some(7), members: [].into() };
     for _ in 0..random.random_range(1..=3) {
         add_member(&mut original, random);
     }
 
-    // A copy of the files may keep the addresses, and an image of the disks keeps the directories.
+    // A copy of the files may keep the addresses. An image of the disks keeps the directories, and
+    // may keep the addresses too.
     let mut copy = original.clone();
-    let is_image = random.random_bool(0.5);
+    let kind = random.random_range(0..3);
     for member in copy.members.values_mut() {
-        if is_image {
-            member.raft_addr = Some(format!("copy-{}", random.random::<u64>()));
-        } else {
-            member.directory = Some(random.random());
+        match kind {
+            0 => member.directory = Some(random.random()),
+            1 => member.raft_addr = Some(format!("copy-{}", random.random::<u64>())),
+            _ => {}
         }
     }
 
@@ -37,7 +41,17 @@ pub(super) fn create_clusters(random: &mut SmallRng) -> Vec<ClusterIdentity> {
     let restored = ClusterIdentity { members: members.collect(), ..original.clone() };
     let mut unrelated = ClusterIdentity { chain_id: Some(8), members: [].into(), ..original };
     add_member(&mut unrelated, random);
-    vec![original, copy, restored, unrelated]
+
+    let run = |identity| RunningCluster { identity, log: parted_log(random.random()) };
+    [original, copy, restored, unrelated].map(run).into()
+}
+
+/// Returns a log whose first leadership all clusters share, and whose second has this id.
+pub(super) fn parted_log(id: u64) -> AppliedLog {
+    let mut leaderships = LeadershipTable::default();
+    leaderships.record_leadership(None, RaftLogPosition { term: 1, leader: 0, index: 1 }, 0);
+    leaderships.record_leadership(None, RaftLogPosition { term: 2, leader: 0, index: 10 }, id);
+    AppliedLog { last_index: 20, leaderships }
 }
 
 pub(super) fn add_member(cluster: &mut ClusterIdentity, random: &mut SmallRng) {
@@ -51,8 +65,9 @@ pub(super) fn upload_chain(
     store: &dyn RemoteBackupStore,
     base: Option<&BackupManifest>,
     cluster: usize,
+    log: &AppliedLog,
     replaces_state: bool,
-) -> anyhow::Result<SavedRemoteBackup> {
+) -> anyhow::Result<UploadedChain> {
     let add_file = |kind: &str| -> anyhow::Result<Value> {
         let (name, mut file) = store.create(kind);
         file.write_all(&[cluster as u8])?;
@@ -79,5 +94,6 @@ pub(super) fn upload_chain(
         written_bytes: 0,
         kept_generation: None,
     };
-    Ok(SavedRemoteBackup { manifest: serde_json::from_value(manifest)?, saved })
+    let last_entry = log.last_entry();
+    Ok(UploadedChain { manifest: serde_json::from_value(manifest)?, saved, last_entry })
 }
