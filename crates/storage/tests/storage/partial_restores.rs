@@ -2,7 +2,7 @@
 
 use crate::common::{ModelChain, options};
 use alloy_eips::Encodable2718;
-use alloy_primitives::{B256, hex};
+use alloy_primitives::hex;
 use blockraft_primitives::{FinalityHashes, StateDiff};
 use blockraft_storage::{
     SegmentSealPolicy, StorageError, Store, StoreOptions, genesis_workspace,
@@ -158,5 +158,8 @@ fn dropped_block_is_neither_safe_nor_finalized() {
     save_backup_to_file(&mut source.state_transfer_donor(), &file, &mut |_| {}).unwrap();
 
     let finality = restore(&chain, &file, 4).unwrap().store.finality();
-    assert_eq!(finality, FinalityHashes { safe: B256::ZERO, finalized });
+    assert_eq!(finality, FinalityHashes { safe: finalized, finalized });
+    let restored = restore(&chain, &file, 1).unwrap();
+    let genesis = restored.store.genesis().hash();
+    assert_eq!(restored.store.finality(), FinalityHashes { safe: genesis, finalized: genesis });
 }

@@ -139,6 +139,24 @@ async fn start_without_the_engine_api_does_not_fork_the_clients_chain() {
     assert_eq!(head_hash(node).await, chain.hashes[2]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_to_a_block_keeps_the_settings_of_the_blocks_that_the_client_sends_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut chain = EngineDrivenChain::start(dir.path()).await;
+    chain.build_blocks(0, 2).await;
+    let datadir = chain.net.node(1).datadir.clone();
+    run_on_datadir(&datadir, &["settings", "set", "--gas-limit", "77000000"]).unwrap();
+    chain.build_blocks(2, 2).await;
+
+    let backup = dir.path().join("backup").display().to_string();
+    run_on_datadir(&datadir, &["snapshot", "save", &backup]).unwrap();
+    let member = "1=127.0.0.1:1/127.0.0.1:2";
+    let restore = ["snapshot", "restore", &backup, "--member", member, "--to-block", "1"];
+    let restored = run_on_datadir(&dir.path().join("restored"), &restore).unwrap();
+    assert_eq!(restored["block"], 1);
+    assert_eq!(restored["droppedSettings"], json!([]));
+}
+
 #[test]
 fn chain_export_reimports_after_a_hardfork_was_scheduled_under_release_0_3_0() {
     const RECORDING: &str = "dfeb786/hardfork-under-the-engine-api";

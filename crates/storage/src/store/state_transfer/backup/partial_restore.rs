@@ -29,6 +29,7 @@ pub struct PartialRestore {
     pub development: DevelopmentChainState,
     /// The first block whose state the backup has.
     pub earliest_state: u64,
+    genesis_hash: B256,
     download: StateDownload,
     position: StateMachineMetadata,
 }
@@ -77,6 +78,7 @@ impl PartialRestore {
             settings: preview.settings,
             development: download.development_state(&position)?,
             earliest_state: backup.plan.base.0,
+            genesis_hash: backup.plan.genesis,
             download,
             position,
         })
@@ -89,20 +91,25 @@ impl PartialRestore {
         now_ms: u64,
         execute: &mut ReexecuteBlockFn<'_, E>,
     ) -> Result<StagedGeneration, E> {
-        let Self { cut, settings, development, mut download, position, .. } = self;
+        let Self { cut, settings, development, genesis_hash, mut download, position, .. } = self;
         if cut.needs_execution {
             download.replace_state_by_execution(execute)?;
         }
 
-        // A consensus client names the safe and the finalized block again.
-        let if_kept = |hash: B256| {
-            Ok::<_, StorageError>(if download.has_block(&hash)? { hash } else { B256::ZERO })
+        // A consensus client names both again. They stay set, because that marks its chain.
+        let kept_or_genesis = |hash: B256| {
+            let is_kept = hash.is_zero() || download.has_block(&hash)?;
+            Ok::<_, StorageError>(if is_kept { hash } else { genesis_hash })
         };
-        let finality = (if_kept(position.finality.0)?, if_kept(position.finality.1)?);
+        let finalized = kept_or_genesis(position.finality.1)?;
+        let mut safe = kept_or_genesis(position.finality.0)?;
+        if safe == genesis_hash && !finalized.is_zero() {
+            safe = finalized;
+        }
         let settings = serde_json::to_vec(settings.stored_form()).expect("settings are plain data");
         let position = StateMachineMetadata {
             head: (cut.header.number, cut.header.hash()),
-            finality,
+            finality: (safe, finalized),
             settings: settings.into(),
             pool: Vec::new(),
             ..position

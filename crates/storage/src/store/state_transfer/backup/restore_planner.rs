@@ -10,6 +10,7 @@ use crate::{
     store::state_transfer::{StateMachineMetadata, StateTransferPlan},
 };
 use alloy_consensus::{Header, Sealed};
+use alloy_primitives::B256;
 use blockraft_genesis::ClusterGenesis;
 use blockraft_primitives::{
     AppliedLogPosition, DevelopmentChainState, PoolTransactionRecord, ReplicatedSettings,
@@ -163,11 +164,18 @@ impl RestorePlanner {
 
         let head = position.head.0;
         let header = self.reachable_target(head, &earliest, &development)?;
-        let RestoredSettings { settings, dropped_changes } =
+        // Only the finality shows a consensus client that flags have attached. It sends the dropped
+        // blocks again, and they need their rules.
+        let has_consensus_client = position.finality != (B256::ZERO, B256::ZERO)
+            && !preview.settings.logged_kind().has_followed();
+        let RestoredSettings { settings, dropped_changes } = if has_consensus_client {
+            RestoredSettings { settings: preview.settings.clone(), dropped_changes: Vec::new() }
+        } else {
             preview.settings.at_restored_block(&header, head).map_err(|error| {
                 let number = header.number;
                 unreachable_error(format!("the hard forks at block {number} are invalid: {error}"))
-            })?;
+            })?
+        };
         let cut = ChainCut {
             dropped_block_count: head - header.number,
             dropped_transaction_count: self.dropped_transaction_count,
