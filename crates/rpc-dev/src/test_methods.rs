@@ -504,11 +504,15 @@ async fn reorg(
         RpcResult::Ok(())
     };
 
-    if pairs.is_empty() || !api.makes_instant_blocks() {
-        return mine_replacements.await;
-    }
-    // Otherwise each transaction would get a block of its own.
-    with_instant_blocks_paused(&api, &progress, mine_replacements).await
+    let mined = if pairs.is_empty() || !api.makes_instant_blocks() {
+        mine_replacements.await
+    } else {
+        // Otherwise each transaction would get a block of its own.
+        with_instant_blocks_paused(&api, &progress, mine_replacements).await
+    };
+    mined.map_err(|error| {
+        error.after_partial_change("the reorg has removed blocks, and has not replaced all")
+    })
 }
 
 /// The time between blocks in milliseconds, decoded from anvil's seconds. A range can only be

@@ -184,8 +184,16 @@ impl RpcError {
         self.object.code() == INVALID_PARAMS_CODE
     }
 
-    /// Returns the error's code and message, for comparison in tests.
-    #[cfg(test)]
+    /// Adds what a method has changed already to an error that would otherwise invite a retry.
+    pub fn after_partial_change(self, change: &str) -> Self {
+        let (UNAVAILABLE_CODE, cause) = self.code_and_message() else { return self };
+        Self::new(
+            UNAVAILABLE_CODE,
+            format!("{change}, so check the chain before repeating it: {cause}"),
+        )
+    }
+
+    /// Returns the error's code and message.
     pub(crate) fn code_and_message(&self) -> (i32, &str) {
         (self.object.code(), self.object.message())
     }
@@ -341,6 +349,17 @@ pub(crate) fn current_unknown_outcome_advice() -> String {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn unavailability_after_a_partial_change_names_that_change() {
+        let error =
+            RpcError::new(UNAVAILABLE_CODE, "no leader").after_partial_change("it has begun");
+        let text = "it has begun, so check the chain before repeating it: no leader";
+        assert_eq!(error.code_and_message(), (UNAVAILABLE_CODE, text));
+
+        let refusal = RpcError::server("nonce too low");
+        assert!(refusal.clone().after_partial_change("it has begun").is_same_as(&refusal));
+    }
 
     fn assert_revert_json(output: &str, expected: serde_json::Value) {
         let output: Bytes = output.parse().expect("hex");
