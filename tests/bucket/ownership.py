@@ -77,30 +77,33 @@ def check_copies(place: Workplace) -> None:
 
 def check_images(place: Workplace) -> None:
     """Disks that have gone back, as in an image of them, delete no backup of the history that they lack."""
-    with place.chain("imaged") as chain:
-        chain.grow()
-        chain.save()
-        chain.process.stop(SIGKILL)
-    copy_directory(place, "imaged", "image")
-    with place.chain("imaged") as chain:
-        chain.grow()
-        saved = chain.save("--keep", 1)["file"]
+    old = previous_release(place)
+    for name, first, last in [("imaged", place, place), ("imaged-early", old, old), ("imaged-mixed", place, old)]:
+        with first.chain(name) as chain:
+            chain.grow()
+            chain.save()
+            chain.process.stop(SIGKILL)
+        copy_directory(place, name, f"{name}-image")
+        with last.chain(name) as chain:
+            chain.grow(6)
+            saved = chain.save("--keep", 1)["file"]
 
-    # The directory itself stays, with the time of its creation.
-    for path in (place.work / "imaged").iterdir():
-        (shutil.rmtree if path.is_dir() else os.remove)(path)
-    for path in (place.work / "image").iterdir():
-        path.rename(place.work / "imaged" / path.name)
+        # The directory itself stays, with the time of its creation.
+        for path in (place.work / name).iterdir():
+            (shutil.rmtree if path.is_dir() else os.remove)(path)
+        for path in (place.work / f"{name}-image").iterdir():
+            path.rename(place.work / name / path.name)
 
-    with place.chain("imaged") as chain:
-        place.refused("less of the log", *chain.save_command("--keep", 1))
-        block = chain.grow(5)
-        place.refused("another history", *chain.save_command("--keep", 1))
-        place.refused("another history", "snapshot", "check", chain.url, "--datadir", "imaged")
-        assert not place.run("snapshot", "take-over", chain.url, "--datadir", "imaged")["wasWriter"]
-        later = chain.save("--keep", 1)["file"]
-    assert urls(place, chain.url) == [saved, later]
-    assert place.verified_blocks(chain.url)[-1] == block
+        with place.chain(name) as chain:
+            # Its log is first shorter than the backup's, and then longer.
+            for transaction_count in [1, 12]:
+                block = chain.grow(transaction_count)
+                place.refused(REFUSAL, *chain.save_command("--keep", 1))
+                place.refused(REFUSAL, "snapshot", "check", chain.url, "--datadir", name)
+            assert not place.run("snapshot", "take-over", chain.url, "--datadir", name)["wasWriter"]
+            later = chain.save("--keep", 1)["file"]
+        assert urls(place, chain.url) == [saved, later]
+        assert place.verified_blocks(chain.url)[-1] == block
 
 
 def check_new_chain(place: Workplace) -> None:
@@ -240,6 +243,7 @@ def check_replaced_members(place: Workplace) -> None:
         members = f"{member_address(first)},{member_address(second, 2)}"
         with member(place, "joining", second, *schedule, "--bootstrap", "false", number=2, members=members):
             until("the new member is ready", lambda: RpcClient(second).request("/readyz")[0] == 200)
+            until("the writer's record has both", lambda: len(writer_addresses()) == 2)
             place.run("member", "promote", 2, "--datadir", "leaving")
             place.run("member", "remove", 1, "--datadir", "joining")
             leaving.stop(SIGKILL)

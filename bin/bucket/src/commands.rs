@@ -17,7 +17,7 @@ use anyhow::{Context, bail, ensure};
 use blockraft_member::devnet_member::development_root;
 use blockraft_node::{
     backup::LiveBackupSource,
-    operator_api::query_placement,
+    operator_api::{query_placement, send_key_command},
     placement::{PlacementReport, fetch_member_placements},
 };
 use blockraft_options::BucketUrl;
@@ -83,6 +83,7 @@ pub fn take_over_prefix(
         // The former writer may have deleted it since the restore.
         continued = prefix.series(series).find(number)?;
     }
+    catch_up(source.datadir())?;
     let cluster = identify_cluster(source)?;
     let genesis_hash = source.fetch_summary()?.genesis;
 
@@ -105,10 +106,10 @@ pub fn check_prefix(url: &BucketUrl, source: Option<&mut LiveBackupSource>) -> a
     let prefix = open_prefix(url)?;
     prefix.list_series()?;
     if let Some(source) = source {
-        let cluster = identify_cluster(source)?;
-        let series = prefix.destination(&cluster)?.series;
+        let series = prefix.destination(&identify_cluster(source)?)?.series;
         if let Some(newest) = series.read_newest_unless_archived()? {
-            prefix.has_reached(&cluster, &newest)?;
+            catch_up(source.datadir())?;
+            prefix.ensure_reached(&identify_cluster(source)?, &newest)?;
         }
     }
     try_writes(&prefix)
@@ -181,6 +182,15 @@ fn ensure_continues(
          run `blockraft cluster restore` or `blockraft snapshot restore`. Give another chain its own \
          prefix"
     );
+    Ok(())
+}
+
+/// Waits until a follower has applied every committed entry, so that it is behind no backup of its
+/// own cluster. Listing the keys does that.
+fn catch_up(datadir: &Path) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    // A member without a leader is judged by the log that it has.
+    let _ = runtime.block_on(send_key_command(datadir, None));
     Ok(())
 }
 

@@ -47,7 +47,7 @@ impl AppliedLog {
         Some(LogEntryId { index: self.last_index, leadership })
     }
 
-    /// Looks for the entry that a record names. Those of release 0.9.0 name none.
+    /// Looks for the entry that a record names, if it names one.
     pub(crate) fn find(&self, entry: Option<LogEntryId>) -> EntryPresence {
         let Some(LogEntryId { index, leadership }) = entry else { return EntryPresence::Applied };
         if self.last_index < index {

@@ -1,7 +1,7 @@
 //! A prefix of a bucket: which cluster may save there, and which backup is its newest.
 
 use crate::{
-    history::{AppliedLog, EntryPresence},
+    history::{AppliedLog, EntryPresence, LogEntryId},
     layout,
     object_files::SeriesFiles,
     object_store::ObjectStore,
@@ -11,7 +11,10 @@ use crate::{
 use alloy_primitives::B256;
 use anyhow::{Context, bail, ensure};
 use blockraft_node::placement::{MemberPlacement, member_addresses};
-use blockraft_storage::state_transfer::backup::RemoteBackupStore;
+use blockraft_storage::{
+    StorageError,
+    state_transfer::{StateMachineMetadata, backup::RemoteBackupStore},
+};
 use blockraft_terminal::terminal_output::shell_quote;
 use std::sync::Arc;
 
@@ -19,7 +22,7 @@ use std::sync::Arc;
 const WRITER_CHANGE_ATTEMPT_COUNT: usize = 4;
 const CONTESTED: &str = "other commands keep changing the prefix's writer: repeat this command";
 /// Describes a cluster that differs only in its log, as an image of the disks or their past does.
-const TWIN: &str = "a cluster at this one's addresses and disks, but";
+const LOOKALIKE: &str = "a cluster at this one's addresses and disks, but";
 /// The age at which the writer's record is uploaded again, so that no lifecycle rule archives it.
 const WRITER_RENEWAL_SECONDS: u64 = 6 * 3600;
 
@@ -155,12 +158,23 @@ impl BackupPrefix {
     /// # Errors
     /// [`ForeignPrefixError`] if it may not.
     pub(crate) fn destination(&self, cluster: &RunningCluster) -> anyhow::Result<SaveDestination> {
+        let destination = self.destination_at_any_lag(cluster)?;
+        if let SaveRight::Writer(writer) = &destination.right
+            && cluster.log.find(writer.record.last_entry) == EntryPresence::NotReached
+        {
+            bail!(self.refusal(format!("{LOOKALIKE} with a longer log than this member's")));
+        }
+        Ok(destination)
+    }
+
+    /// Like [`Self::destination`], but accepts a log that was read before the writer was recorded.
+    fn destination_at_any_lag(&self, cluster: &RunningCluster) -> anyhow::Result<SaveDestination> {
         if let Some(writer) = self.read_writer()? {
             if !cluster.identity.is_same_as(&writer.record.cluster) {
                 bail!(self.refusal(describe_writer(&writer.record)));
             }
-            if cluster.log.find(writer.record.last_entry) != EntryPresence::Applied {
-                bail!(self.refusal(format!("{TWIN} with a log that this member lacks")));
+            if cluster.log.find(writer.record.last_entry) == EntryPresence::Replaced {
+                bail!(self.refusal(format!("{LOOKALIKE} with another history")));
             }
             let series = self.series(&writer.record.series);
             return Ok(SaveDestination { series, right: SaveRight::Writer(Box::new(writer)) });
@@ -180,7 +194,7 @@ impl BackupPrefix {
         Ok(SaveDestination { series, right })
     }
 
-    /// Returns whether a member of the writer has applied all that the writer's newest backup has.
+    /// Returns whether a member of the writer has applied the log of the writer's newest backup.
     ///
     /// # Errors
     /// [`ForeignPrefixError`] if its log has parted from that of the backup.
@@ -189,22 +203,36 @@ impl BackupPrefix {
         cluster: &RunningCluster,
         backup: &StoredBackup,
     ) -> anyhow::Result<bool> {
-        match cluster.log.find(backup.record.last_entry) {
+        match cluster.log.find(last_entry_of(backup)?) {
             EntryPresence::Applied => Ok(true),
             EntryPresence::NotReached => Ok(false),
             EntryPresence::Replaced => {
-                bail!(
-                    self.refusal(format!("{TWIN} with another history, which has saved {backup}"))
-                )
+                let owner = format!("{LOOKALIKE} with another history, which has saved {backup}");
+                bail!(self.refusal(owner))
             }
         }
+    }
+
+    /// Fails unless a member of the writer may save the successor of a backup.
+    pub(crate) fn ensure_reached(
+        &self,
+        cluster: &RunningCluster,
+        backup: &StoredBackup,
+    ) -> anyhow::Result<()> {
+        ensure!(
+            self.has_reached(cluster, backup)?,
+            "this member has applied less of the log than {backup} has. If it lags, use the leader. If \
+             it leads, then its disks have gone back, or an image of them saves there: restore that \
+             backup, or stop the image and run `blockraft snapshot take-over`"
+        );
+        Ok(())
     }
 
     /// Checks again that a cluster may save, and records its present members as the writer. Returns
     /// its series.
     pub(crate) fn confirm_writer(&self, cluster: &RunningCluster) -> anyhow::Result<BackupSeries> {
         for _ in 0..WRITER_CHANGE_ATTEMPT_COUNT {
-            let SaveDestination { series, right } = self.destination(cluster)?;
+            let SaveDestination { series, right } = self.destination_at_any_lag(cluster)?;
             let is_recorded = match right {
                 SaveRight::Shared => true,
                 SaveRight::Unclaimed => {
@@ -257,13 +285,14 @@ impl BackupPrefix {
         bail!(CONTESTED)
     }
 
-    /// Returns whether a cluster is the recorded one, and has all that was saved to its series.
+    /// Returns whether a cluster is the recorded one, and has the log that its series has saved.
     fn is_writer(&self, cluster: &RunningCluster, writer: &WriterRecord) -> anyhow::Result<bool> {
         if !cluster.identity.is_same_as(&writer.cluster) {
             return Ok(false);
         }
         let newest = self.series(&writer.series).read_newest_unless_archived()?;
-        let entries = [writer.last_entry, newest.and_then(|backup| backup.record.last_entry)];
+        let saved = newest.as_ref().map(last_entry_of).transpose()?.flatten();
+        let entries = [writer.last_entry, saved];
         Ok(entries.into_iter().all(|entry| cluster.log.find(entry) == EntryPresence::Applied))
     }
 
@@ -370,6 +399,28 @@ fn describe_writer(writer: &WriterRecord) -> String {
     text + ")"
 }
 
+/// Returns the last log entry of a backup. Release 0.9.0 has it only in the backup's last file, and
+/// `None` means that this is lost or archived.
+fn last_entry_of(backup: &StoredBackup) -> anyhow::Result<Option<LogEntryId>> {
+    let StoredBackup { series, record, .. } = backup;
+    if record.last_entry.is_some() {
+        return Ok(record.last_entry);
+    }
+    let (file, _) = record.manifest.files().last().expect("a backup has a position");
+    if !series.store.is_readable(&series.data_key(&layout::piece_name(file, 0)))? {
+        return Ok(None);
+    }
+    match read_position(backup) {
+        Err(StorageError::Corrupt { .. }) => Ok(None),
+        position => Ok(AppliedLog::at(&position?)?.last_entry()),
+    }
+}
+
+fn read_position(backup: &StoredBackup) -> Result<StateMachineMetadata, StorageError> {
+    let files: Arc<dyn RemoteBackupStore> = Arc::new(SeriesFiles::reader(&backup.series));
+    backup.record.manifest.read_remote_position(&files)
+}
+
 /// Returns a cluster's series in a prefix without a writer. The last backup of each series has the
 /// addresses and the log of the cluster that has saved it.
 fn find_unrecorded_series(
@@ -387,15 +438,14 @@ fn find_unrecorded_series(
             continue;
         }
 
-        let files: Arc<dyn RemoteBackupStore> = Arc::new(SeriesFiles::reader(&backup.series));
-        let position = backup.record.manifest.read_remote_position(&files).with_context(|| {
+        let position = read_position(backup).with_context(|| {
             format!(
                 "cannot tell which cluster has saved {}: if it was this one, run `blockraft snapshot \
                  take-over`",
                 backup.url()
             )
         })?;
-        if log.find(AppliedLog::at(&position)?.last_entry()) == EntryPresence::Replaced {
+        if log.find(AppliedLog::at(&position)?.last_entry()) != EntryPresence::Applied {
             continue;
         }
         let mut addresses = member_addresses(&position)?;

@@ -71,12 +71,7 @@ pub(crate) fn save(
         None => None,
     };
     if let Some(previous) = &previous {
-        ensure!(
-            prefix.has_reached(cluster, previous)?,
-            "this member has applied less of the log than {previous} has. If it lags, save on the \
-             leader. If it leads, then its disks have gone back, or an image of them saves there: \
-             restore that backup, or stop the image and run `blockraft snapshot take-over`"
-        );
+        prefix.ensure_reached(cluster, previous)?;
     }
     let kept = retention.apply(retention::read_kept_backups(&series, &records)?, number);
 

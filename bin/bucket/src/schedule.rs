@@ -10,7 +10,8 @@
 use crate::{
     commands::{ensure_is_prefix, identify_cluster, open_prefix},
     layout,
-    prefix::{BackupPrefix, ForeignPrefixError},
+    prefix::{BackupPrefix, ForeignPrefixError, SaveDestination},
+    series::BackupSeries,
     writer::RunningCluster,
 };
 use anyhow::{Context, bail};
@@ -88,6 +89,8 @@ pub fn start_schedule(datadir: &Path, args: BackupScheduleArgs) -> anyhow::Resul
         keep: args.keep_count().get(),
         status: status.clone(),
         runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()?,
+        series: None,
+        failed_save: None,
     };
 
     thread::Builder::new().name("backup-schedule".to_owned()).spawn(move || schedule.run())?;
@@ -116,6 +119,9 @@ struct BackupSchedule {
     /// The status, which the thread of the metrics reads.
     status: Arc<Mutex<BackupScheduleStatus>>,
     runtime: Runtime,
+    /// The name of the cluster's series at the last look.
+    series: Option<String>,
+    failed_save: Option<FailedSave>,
 }
 
 /// The last of the saves that have failed in a row, while a backup is still due.
@@ -135,10 +141,9 @@ struct ClusterView {
 }
 
 impl BackupSchedule {
-    fn run(self) {
+    fn run(mut self) {
         let interval = self.status.lock().interval_seconds;
         let mut refusal_count = 0;
-        let mut failed_save = None;
         loop {
             let Some(view) = self.view_cluster() else {
                 thread::sleep(TICK);
@@ -146,7 +151,7 @@ impl BackupSchedule {
             };
             self.write_status();
 
-            let result = self.save_if_due(view.is_leader, interval, &mut failed_save);
+            let result = self.save_if_due(view.is_leader, interval);
             let is_refused = result.as_ref().is_err_and(anyhow::Error::is::<ForeignPrefixError>);
             refusal_count = if is_refused { refusal_count + 1 } else { 0 };
             let pause = match &result {
@@ -155,7 +160,7 @@ impl BackupSchedule {
                 Err(_) if refusal_count <= FOREIGN_PREFIX_QUICK_RETRY_COUNT => 1,
                 Err(_) => FOREIGN_PREFIX_RETRY_SECONDS,
             };
-            self.record_outcome(result.err(), failed_save.as_ref());
+            self.record_outcome(result.err());
 
             for _ in 0..pause {
                 thread::sleep(TICK);
@@ -179,28 +184,23 @@ impl BackupSchedule {
     }
 
     /// Returns the age of the cluster's newest backup afterwards, in seconds.
-    fn save_if_due(
-        &self,
-        is_leader: bool,
-        interval: u64,
-        failed_save: &mut Option<FailedSave>,
-    ) -> anyhow::Result<Option<u64>> {
+    fn save_if_due(&mut self, is_leader: bool, interval: u64) -> anyhow::Result<Option<u64>> {
         let age = self.look_at_bucket(is_leader)?;
         if !is_leader || seconds_until_due(age, interval) > 0 {
-            *failed_save = None;
+            self.failed_save = None;
             return Ok(age);
         }
-        if failed_save.as_ref().is_some_and(|failed| Instant::now() < failed.retry_at) {
+        if self.failed_save.as_ref().is_some_and(|failed| Instant::now() < failed.retry_at) {
             return Ok(age);
         }
 
         self.status.lock().is_saving = true;
         self.write_status();
-        let earlier_count = failed_save.take().map_or(0, |failed| failed.count);
+        let earlier_count = self.failed_save.take().map_or(0, |failed| failed.count);
         if let Err(error) = self.run_save() {
             let delay = Duration::from_secs(save_retry_seconds(earlier_count, interval));
             let cause = format!("{error:#}");
-            *failed_save = Some(FailedSave {
+            self.failed_save = Some(FailedSave {
                 cause,
                 count: earlier_count + 1,
                 retry_at: Instant::now() + delay,
@@ -211,14 +211,21 @@ impl BackupSchedule {
     }
 
     /// Records the time of the cluster's newest backup, and returns its age by the server's clock.
-    fn look_at_bucket(&self, is_leader: bool) -> anyhow::Result<Option<u64>> {
+    fn look_at_bucket(&mut self, is_leader: bool) -> anyhow::Result<Option<u64>> {
         let prefix = open_prefix(&self.url)?;
         // A follower may lag, or have no chain yet. The leader reports what keeps it from saving.
         let cluster = match identify_cluster(&mut LiveBackupSource::connect(&self.datadir)?) {
             Err(_) if !is_leader => return Ok(None),
             cluster => cluster?,
         };
-        let age = match newest_backup_age(&prefix, &cluster, is_leader) {
+        let age = prefix.destination(&cluster).and_then(|SaveDestination { series, .. }| {
+            // A take-over may have removed the cause of the failure.
+            if self.series.replace(series.name.clone()).as_ref() != Some(&series.name) {
+                self.failed_save = None;
+            }
+            newest_backup_age(&prefix, &series, &cluster, is_leader)
+        });
+        let age = match age {
             Err(error) if error.is::<ForeignPrefixError>() => {
                 self.status.lock().newest_saved_at = None;
                 return if is_leader { Err(error) } else { Ok(None) };
@@ -229,9 +236,9 @@ impl BackupSchedule {
         Ok(age)
     }
 
-    fn record_outcome(&self, error: Option<anyhow::Error>, failed_save: Option<&FailedSave>) {
+    fn record_outcome(&self, error: Option<anyhow::Error>) {
         let text = error.as_ref().map(|error| format!("{error:#}"));
-        let text = text.or_else(|| failed_save.map(|failed| failed.cause.clone()));
+        let text = text.or_else(|| self.failed_save.as_ref().map(|failed| failed.cause.clone()));
         let earlier = std::mem::replace(&mut self.status.lock().error, text.clone());
         if let Some(error) = error {
             // The refusal of a prefix is repeated every few seconds.
@@ -286,10 +293,10 @@ impl BackupSchedule {
 /// Returns the age of a cluster's newest backup. A leader also records its members as the writer.
 fn newest_backup_age(
     prefix: &BackupPrefix,
+    series: &BackupSeries,
     cluster: &RunningCluster,
     is_leader: bool,
 ) -> anyhow::Result<Option<u64>> {
-    let series = prefix.destination(cluster)?.series;
     let listing = series.store.list(&series.record_folder())?;
     let Some((number, listed)) = layout::numbered_records(listing.objects).pop_last() else {
         return Ok(None);
