@@ -29,7 +29,7 @@ use std::{
     process::Stdio,
     sync::Arc,
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 use tokio::runtime::Runtime;
 
@@ -128,7 +128,7 @@ struct BackupSchedule {
 struct FailedSave {
     cause: String,
     count: u32,
-    retry_at: Instant,
+    seconds_until_retry: u64,
 }
 
 /// The facts about the cluster whose change makes the schedule look at the bucket.
@@ -164,6 +164,9 @@ impl BackupSchedule {
 
             for _ in 0..pause {
                 thread::sleep(TICK);
+                if let Some(failed) = &mut self.failed_save {
+                    failed.seconds_until_retry = failed.seconds_until_retry.saturating_sub(1);
+                }
                 if self.view_cluster().is_some_and(|later| later != view) {
                     break;
                 }
@@ -190,7 +193,7 @@ impl BackupSchedule {
             self.failed_save = None;
             return Ok(age);
         }
-        if self.failed_save.as_ref().is_some_and(|failed| Instant::now() < failed.retry_at) {
+        if self.failed_save.as_ref().is_some_and(|failed| failed.seconds_until_retry > 0) {
             return Ok(age);
         }
 
@@ -198,12 +201,10 @@ impl BackupSchedule {
         self.write_status();
         let earlier_count = self.failed_save.take().map_or(0, |failed| failed.count);
         if let Err(error) = self.run_save() {
-            let delay = Duration::from_secs(save_retry_seconds(earlier_count, interval));
-            let cause = format!("{error:#}");
             self.failed_save = Some(FailedSave {
-                cause,
+                cause: format!("{error:#}"),
                 count: earlier_count + 1,
-                retry_at: Instant::now() + delay,
+                seconds_until_retry: save_retry_seconds(earlier_count, interval),
             });
             return Err(error);
         }
