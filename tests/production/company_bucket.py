@@ -72,8 +72,13 @@ def schedule_backups(site: Site, s3: S3Server) -> None:
     variables = site.hosts["node1"].run("tr '\\0' '\\n' </proc/$(systemctl show -p MainPID --value blockraft)/environ")
     assert not any(line.lower().startswith("https_proxy=") for line in variables.splitlines())
 
-    saved = json.loads(site.run(f"{RUN} -o json snapshot save {PREFIX} 2>/dev/null"))["file"]
-    site.run(f"{RUN} snapshot save {PREFIX}")
+    def save() -> str | None:
+        """Returns None if a scheduled save, which begins every five seconds, has finished first."""
+        output = site.run(f"{RUN} -o json snapshot save {PREFIX} 2>errors || grep -q 'another save' errors || cat errors")
+        return str(json.loads(output)["file"]) if output.strip() else None
+
+    saved = until("a backup by hand", save)
+    until("a later one", save)
     site.run(f"{RUN} snapshot delete {saved}")
     site.run(f"{RUN} snapshot take-over {PREFIX}")
 
